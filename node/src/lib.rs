@@ -27,6 +27,8 @@ pub mod control {
 /// The data plane of a storage node: the replica protocol's server, and the replicas behind it.
 pub mod data {
     pub use node_daemon::data::host;
+    #[doc(hidden)]
+    pub use node_store::data::budget;
     pub use node_store::data::{
         DataConfig, DataPlane, PoolPlace, PoolSpec, PoolStat, ReplicaProblem, ReplicaSpec,
         ReplicaState, ReplicaStatus, StartError, Trust, channel, copy_window, matcher, peer, plane,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::compatibility::Word;
-use crate::values::{Bandwidth, DelayMs};
+use crate::values::{BackgroundShare, Bandwidth, DelayMs};
 
 /// `degraded`: something is missing, but I/O continues. `waiting`: some I/O is blocked.
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
@@ -58,6 +58,8 @@ pub struct Settings {
     pub rebuild_after_ms: u64,
     /// Bytes per second for all rebuilds and moves together.
     pub rebuild_limit: u64,
+    /// The percentage of a busy disk's time for background work.
+    pub background_share: u64,
     /// The time between two scrubs of a volume.
     pub scrub_every_ms: u64,
     /// How long the trash keeps a deleted volume. 0 is off.
@@ -71,6 +73,7 @@ pub struct Settings {
 pub struct SettingsChange {
     pub rebuild_after_ms: Option<DelayMs>,
     pub rebuild_limit: Option<Bandwidth>,
+    pub background_share: Option<BackgroundShare>,
     pub scrub_every_ms: Option<DelayMs>,
     /// At most 366 days. 0 turns the trash off.
     pub trash_ms: Option<DelayMs>,

@@ -58,6 +58,11 @@ impl Command {
             Self::Healing(
                 HealingCommand::Relocate { .. } | HealingCommand::StartDegraded { .. },
             ) => FeatureLevel::DEGRADED_CREATION,
+            Self::Healing(HealingCommand::Configure(update))
+                if update.background_share.is_some() =>
+            {
+                FeatureLevel::BACKGROUND_SHARE
+            }
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(command) => command.needed_level(),
             Self::Security(SecurityCommand::Rotation(_)) => FeatureLevel::CA_ROTATION,

@@ -163,6 +163,10 @@ mutants! {
     RecentListTrusted: "R10", "mirror/cuts", "only recent blocks are compared with a replica that lacks older ones (W11)";
     RecentLogIgnored: "R10", "replica/recent", "opening leaves the logged blocks out of the recent ones (W12)";
     LogNeverCut: "R11", "raft/core", "the raft log is never compacted";
+    NoGuaranteedShare: "R11", "data/budget", "a busy disk grants no turn to background work";
+    UpkeepStarved: "R11", "data/budget", "scrubs and backups get no turn while a resync waits";
+    TurnNeverExpires: "R11", "data/budget", "a silent gateway keeps its turns";
+    TurnTimesOut: "R11", "mirror/repair/turns", "a request for a turn times out, and evicts its replica";
     EarlyPayloadsUnbounded: "R11", "data/matcher", "payloads wait for their headers without a limit";
     LostRelayUnnoticed: "R12", "mirror/replicas/relayed", "the gateway never supplies a payload that a relay has lost";
     ActOnOldNews: "R12", "control/core", "a node creates replicas from its log before confirming that the log is current";

@@ -119,6 +119,8 @@ impl FeatureLevel {
     pub const LINK_HEALTH: Self = Self(6);
     /// A repository's location can change, and the cluster records missing backups.
     pub const REPOSITORY_EVIDENCE: Self = Self(6);
+    /// The setting for the share of background work.
+    pub const BACKGROUND_SHARE: Self = Self(6);
     /// Muted findings, a notifier's CA and heartbeat, and the causes of a disk's failure.
     pub const FINDING_EVIDENCE: Self = Self(6);
 

@@ -29,6 +29,9 @@ pub enum Event {
         node: usize,
         process: u32,
     },
+    TurnsDue {
+        node: usize,
+    },
     NodeStarts {
         node: usize,
         process: u32,

@@ -37,6 +37,7 @@
 //! - `run`: one seed or scenario from start to end; `scenarios`, `damage`, `write_log`: scripted
 //!   runs; `script`: their building blocks.
 
+mod background;
 mod bottleneck;
 mod bounds;
 mod checker;

@@ -406,6 +406,11 @@ pub fn plan(mutant: Mutant) -> Plan {
                     ..RelaySetup::SOUND
                 })
             }),
+        Mutant::NoGuaranteedShare | Mutant::TurnNeverExpires => {
+            plan(&[Waits]).scripted(World::resync_behind_other_volumes)
+        }
+        Mutant::TurnTimesOut => plan(&[Quiet]).scripted(World::resync_behind_other_volumes),
+        Mutant::UpkeepStarved => plan(&[Waits]).scripted(World::scrub_beside_other_volumes),
         Mutant::EarlyPayloadsUnbounded => {
             plan(&[Bounds]).scripted(World::overflow_the_relay_buffer)
         }

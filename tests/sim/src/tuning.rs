@@ -6,6 +6,7 @@ use client::volume::{SessionInput, Surroundings};
 use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom, WritePath};
 use proto::id::{NodeId, VolumeId};
 
+use super::background::Background;
 use super::net::Party;
 use super::relay::RelaySetup;
 use super::rng::Rng;
@@ -17,6 +18,7 @@ use super::world::{MS, World};
 pub struct Tuning {
     /// Nodes are in two zones, and each gateway shares a host with one node.
     pub nearby_reads: bool,
+    pub background: Background,
     pub node_timeout_ms: Option<u64>,
     /// Members notice the end of a stream, sometimes wrongly, and a leader may hand over before it
     /// stops.
@@ -49,6 +51,7 @@ impl Setup {
         let mut rng = Rng::new(self.seed ^ 0x7a9u64 << 32);
         let tuning = Tuning {
             nearby_reads: rng.chance(500),
+            background: Background::drawn(self.seed),
             node_timeout_ms: rng
                 .chance(400)
                 .then_some(u64::from(*NODE_TIMEOUTS_MS.start())),

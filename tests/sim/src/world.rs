@@ -258,6 +258,7 @@ impl World {
             | Event::Grown { replica, .. }
             | Event::ReplicaOpens { replica, .. } => Party::Node(self.replicas[*replica].node),
             Event::NodeTick { node, .. }
+            | Event::TurnsDue { node }
             | Event::Agent { node, .. }
             | Event::CopyLate { node, .. }
             | Event::Relayed { node, .. }
@@ -295,6 +296,7 @@ impl World {
             Event::ReplicaOpens { replica, boot } => self.replica_opens(replica, boot),
             Event::Grown { replica, boot } => self.end_growth(replica, boot),
             Event::NodeTick { node, process } => self.node_tick(node, process),
+            Event::TurnsDue { node } => self.grant_turns(node),
             Event::NodeStarts { node, process } => self.node_starts(node, process),
             Event::Agent { node, process } => self.agent(node, process),
             Event::CopyLate { node, process, tag } => self.copy_late(node, process, tag),

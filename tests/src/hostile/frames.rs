@@ -468,6 +468,7 @@ fn replies() -> Vec<Reply> {
         },
         Reply::Attached(AttachInfo {
             has_layout_7: false,
+            grants_turns: false,
             incarnation: Incarnation(1),
             held: attach,
             asked: 5,

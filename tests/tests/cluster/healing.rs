@@ -287,6 +287,8 @@ async fn moves_survive_restarts_and_follow_the_settings() {
         cluster.start(part);
     }
     cluster.ok(&["set-cluster", "--rebuild-limit", "none"]);
+    let settings = cluster.json(&["set-cluster", "--background-share", "60%", "--json"]);
+    assert_eq!(settings["background_share"], 60);
     wait_for("the move", || {
         (healing(&cluster)["jobs"] == json!([])).then_some(())
     });

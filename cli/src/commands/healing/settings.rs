@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use client_admin::admin::Admin;
 use jiff::{Span, SpanRelativeTo};
-use proto_cluster::cluster::SettingsUpdate;
+use proto_cluster::cluster::{HealingSettings, SettingsUpdate};
 
 use crate::failure::Outcome;
 use crate::{render, size};
@@ -20,6 +20,9 @@ pub struct SetClusterArgs {
     /// Most bytes per second for all rebuilds and moves together, such as 200MiB, or `none`
     #[arg(long, value_name = "RATE", value_parser = rate)]
     rebuild_limit: Option<u64>,
+    /// Percentage of a busy disk's time for resyncs, rebuilds, scrubs and backups, from 1 to 100
+    #[arg(long, value_name = "PERCENT", value_parser = share)]
+    background_share: Option<u64>,
     /// Scrub each volume this often, such as 30d, or `never`
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     scrub_every: Option<u64>,
@@ -61,6 +64,13 @@ fn trash_time(text: &str) -> Result<u64, String> {
         })
 }
 
+fn share(text: &str) -> Result<u64, String> {
+    match text.strip_suffix('%').unwrap_or(text).parse() {
+        Ok(percent) if HealingSettings::BACKGROUND_SHARES.contains(&percent) => Ok(percent),
+        _ => Err("expected a percentage from 1 to 100, such as 25".to_owned()),
+    }
+}
+
 fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
@@ -72,6 +82,7 @@ pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
     let SetClusterArgs {
         rebuild_after: rebuild_after_ms,
         rebuild_limit,
+        background_share,
         scrub_every: scrub_every_ms,
         trash,
         json,
@@ -85,10 +96,12 @@ pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
             rebuild_after_ms,
             rebuild_limit,
             scrub_every_ms,
+            background_share,
         })
         .await?;
     if json {
         let mut value = serde_json::json!(settings);
+        value["background_share"] = settings.background_percent().into();
         value["trash_ms"] = serde_json::json!(trash_ms);
         render::json(&value);
         return Ok(());
@@ -104,6 +117,10 @@ pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
     let rows = [
         ["rebuild-after".to_owned(), time(settings.rebuild_after_ms)],
         ["rebuild-limit".to_owned(), limit],
+        [
+            "background-share".to_owned(),
+            format!("{}%", settings.background_percent()),
+        ],
         ["scrub-every".to_owned(), time(settings.scrub_every_ms)],
         [
             "trash".to_owned(),

@@ -22,11 +22,13 @@ async fn show(admin: &Admin) -> Answer<Json<Settings>> {
         rebuild_after_ms,
         rebuild_limit,
         scrub_every_ms,
+        background_share,
     } = view.healing.settings;
     Ok(Json(Settings {
         rebuild_after_ms: rebuild_after_ms.unwrap_or(0),
         rebuild_limit: rebuild_limit.unwrap_or(0),
         scrub_every_ms: scrub_every_ms.unwrap_or(0),
+        background_share: background_share.unwrap_or(HealingSettings::BACKGROUND_SHARE),
         trash_ms: view.trash_ms,
         feature_level: view.feature_level.0,
     }))
@@ -50,6 +52,7 @@ async fn change_settings(
         rebuild_after_ms: body.rebuild_after_ms.map(|it| it.0),
         rebuild_limit: body.rebuild_limit.map(|it| it.0),
         scrub_every_ms: body.scrub_every_ms.map(|it| it.0),
+        background_share: body.background_share.map(|it| it.0),
     };
     if let Some(keep_ms) = body.trash_ms {
         admin.set_trash_time(keep_ms.0).await?;

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use proto_base::id::NodeId;
 use proto_cluster::cluster::*;
+use proto_cluster::level::FeatureLevel;
 use tokio::time::Instant;
 
+use super::error::require_level;
 use super::state::{self, Owner, is_member_up};
 use super::{Admin, Error, ErrorKind, Operation, Result, Step};
 
@@ -92,6 +94,14 @@ impl Admin {
             let view = self.status().await?.view;
             if update == SettingsUpdate::default() {
                 return Ok(view.healing.settings);
+            }
+            // An older leader would ignore the setting.
+            if update.background_share.is_some() {
+                require_level(
+                    &view,
+                    FeatureLevel::BACKGROUND_SHARE,
+                    "the background share",
+                )?;
             }
             let set = self.control.set_cluster(update).await;
             set.map_err(|error| Error::control("changing the cluster's settings", &error))?;

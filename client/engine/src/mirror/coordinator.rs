@@ -6,7 +6,7 @@ use proto_base::catalogue::Catalogue;
 use proto_base::id::{AttachId, Epoch, RegionIndex};
 use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::MirrorIo;
-use proto_frame::frame::{AttachInfo, Reply, Request, WhatNext};
+use proto_frame::frame::{AttachInfo, Kind, Reply, Request, WhatNext};
 
 use super::dirty::{Activity, DirtyRegions};
 use super::flush::Flusher;
@@ -221,7 +221,8 @@ impl Mirror {
             && self.equaliser.is_idle()
             && !self.set.is_changing()
             && !self.flusher.has_unflushed()
-            && !self.has_background()
+            && !self.equaliser.has_turns()
+            && !Equaliser::has_background(&self.reconciler, &self.replicas)
             && busy().is_empty()
     }
 
@@ -293,17 +294,6 @@ impl Mirror {
             failure_reason: None,
             at: 0,
         }
-    }
-
-    /// Whether the mirror has regions to equalise in the background.
-    pub(crate) fn has_background(&self) -> bool {
-        Equaliser::has_background(&self.reconciler, &self.replicas)
-    }
-
-    /// Sets how many of the volume's mirrors have background work, this one included. They share
-    /// one pace.
-    pub(crate) fn rest_for(&mut self, busy_mirrors: u64) {
-        self.equaliser.throttle_mut().set_busy_mirrors(busy_mirrors);
     }
 
     // ---- lending parts to each
@@ -620,7 +610,7 @@ impl Mirror {
             && self.reconciler.is_idle();
         if !are_equal || self.layers.may_fold() {
             self.dirty.cuts.interrupt();
-        } else if self.equaliser.has_nothing_to_do() {
+        } else if self.equaliser.is_between_runs() {
             self.dirty.cuts.advance(
                 step,
                 self.cfg.epoch,
@@ -670,6 +660,12 @@ impl Mirror {
 
     /// Passes a reply to the part that sent the request.
     fn on_reply(&mut self, step: &mut Step, slot: usize, tag: u64, attach: AttachId, reply: Reply) {
+        // The node answers these, so they say nothing about what the replica has received.
+        if reply.kind() == Kind::Turn {
+            return self
+                .equaliser
+                .on_turn(step, &mut self.replicas, tag, &reply);
+        }
         let Some(sent) = self.replicas.accept_reply(step, slot, tag, attach, &reply) else {
             return;
         };

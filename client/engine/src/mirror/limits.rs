@@ -9,7 +9,7 @@ pub const MAX_ZEROED_BLOCKS: u64 = 1 << 15;
 /// Hedged reads in flight, including those whose reply is no longer needed. At the limit, late
 /// reads are not hedged.
 pub const MAX_HEDGED: usize = 24;
-/// Regions equalised at once in the background while the volume is idle.
+/// Regions equalised at once in the background.
 pub const MAX_BACKGROUND_REGIONS: usize = 4;
 /// Regions equalised at once in total, including those that a request is waiting for. Further
 /// regions wait.

@@ -384,14 +384,6 @@ impl VolumeSession {
                 if let Some(distance) = &mut self.distance {
                     distance.read_ahead().expire(now);
                 }
-                let busy = self
-                    .mirrors
-                    .iter()
-                    .filter(|mirror| mirror.has_background())
-                    .count() as u64;
-                for mirror in &mut self.mirrors {
-                    mirror.rest_for(busy);
-                }
                 if self.snapshots.catalogue().origin.is_some() {
                     self.origin.queue(origin::Input::Tick);
                 }

@@ -401,6 +401,7 @@ impl Replica {
     fn info(&self) -> AttachInfo {
         AttachInfo {
             has_layout_7: false,
+            grants_turns: false,
             incarnation: Incarnation(1),
             held: self.attach,
             asked: self.asked,

@@ -15,13 +15,6 @@ use tokio::time::{Instant, sleep};
 use super::lease::Lease;
 use super::unix_ms;
 
-/// The scrub compares one region at a time for this long, and then rests.
-const TURN: Duration = Duration::from_millis(50);
-/// A rest is this many times as long as the turn before it, so the scrub runs a quarter of the
-/// time.
-const REST_FACTOR: u32 = 3;
-/// The longest rest. A turn is long if the volume had to wait for a replica.
-const MAX_REST: Duration = Duration::from_secs(1);
 /// Interval between records of the progress.
 const RECORD_EVERY: Duration = Duration::from_secs(30);
 /// Delay between attempts to record the result.
@@ -64,7 +57,6 @@ async fn run(
         .into_iter()
         .enumerate()
         .flat_map(|(m, count)| (0..count).map(move |r| (m, RegionIndex(r))));
-    let mut turn_began = Instant::now();
     let mut recorded = Instant::now();
     for (mirror, region) in all.skip(scrub.regions as usize) {
         let (answer, comparison) = oneshot::channel();
@@ -81,14 +73,10 @@ async fn run(
         scrub.regions += 1;
         scrub.damaged = scrub.damaged.saturating_add(comparison.damaged());
         scrub.repaired = scrub.repaired.saturating_add(comparison.repaired);
-        if turn_began.elapsed() >= TURN {
-            sleep((turn_began.elapsed() * REST_FACTOR).min(MAX_REST)).await;
-            if recorded.elapsed() >= RECORD_EVERY {
-                // Without this record, a later session only repeats some work.
-                let _ = control.record_scrub(lease.volume, lease.epoch, scrub).await;
-                recorded = Instant::now();
-            }
-            turn_began = Instant::now();
+        if recorded.elapsed() >= RECORD_EVERY {
+            // Without this record, a later session only repeats some work.
+            let _ = control.record_scrub(lease.volume, lease.epoch, scrub).await;
+            recorded = Instant::now();
         }
     }
     tracing::info!(volume = %lease.volume, damaged = scrub.damaged, repaired = scrub.repaired, "scrub finished");

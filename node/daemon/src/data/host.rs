@@ -422,6 +422,9 @@ async fn start_openers(replicas: Arc<Replicas>, mut follower: PoolFollower) {
     let mut openers = BTreeMap::<String, JoinSet<()>>::new();
     loop {
         let view = shown.borrow_and_update().view.clone();
+        replicas
+            .plane
+            .set_background_share(view.healing.settings.background_percent());
         for changed in follower.follow(&replicas, &view).await {
             openers.retain(|pool, _| {
                 *pool != changed && node_store::lvm::disk_number(&changed, pool).is_none()

@@ -35,6 +35,7 @@ impl Healing {
             rebuild_after_ms: merge(update.rebuild_after_ms, old.rebuild_after_ms),
             rebuild_limit: merge(update.rebuild_limit, old.rebuild_limit),
             scrub_every_ms: merge(update.scrub_every_ms, old.scrub_every_ms),
+            background_share: update.background_share.or(old.background_share),
         };
         check_settings(&new)?;
         self.state.settings = new;
@@ -128,6 +129,9 @@ fn check_settings(settings: &HealingSettings) -> Result<(), Refused> {
             return Err(BadValue::HealingTime { field }.into());
         }
     }
+    if !HealingSettings::BACKGROUND_SHARES.contains(&settings.background_percent()) {
+        return Err(BadValue::BackgroundShare.into());
+    }
     if settings
         .rebuild_limit
         .is_some_and(|limit| limit < MIN_RESYNC_LIMIT)
@@ -138,4 +142,46 @@ fn check_settings(settings: &HealingSettings) -> Result<(), Refused> {
         .into());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_cluster::level::FeatureLevel;
+
+    use super::*;
+    use crate::state::tests::Bench;
+    use crate::{Command, Metadata};
+
+    #[test]
+    fn the_background_share_keeps_its_stored_form_and_needs_level_6() {
+        let stored = include_str!("../../../../tests/fixtures/raft-level-6-background.json");
+        let stored: serde_json::Value = serde_json::from_str(stored).unwrap();
+        let command: Command =
+            proto_cluster::json::from_stored(stored["command"].to_string().as_bytes()).unwrap();
+        assert_eq!(serde_json::to_value(&command).unwrap(), stored["command"]);
+        assert_eq!(command.needed_level(), FeatureLevel(6));
+        let mut bench = Bench::ready();
+        bench.ok(Command::RaiseFeatureLevel {
+            level: FeatureLevel(6),
+        });
+        bench.ok(command);
+        let mut bytes = bench.machine.encode();
+        let state: serde_json::Value = serde_json::from_slice(&bytes[1..]).unwrap();
+        assert_eq!(state["healing"]["settings"], stored["settings"]);
+        assert_eq!(Metadata::decode(&bytes).unwrap(), bench.machine);
+        bytes[0] = 5;
+        assert!(Metadata::decode(&bytes).is_err());
+    }
+
+    #[test]
+    fn the_background_share_is_from_1_to_100() {
+        let is_taken = |percent| {
+            let update = SettingsUpdate {
+                background_share: Some(percent),
+                ..SettingsUpdate::default()
+            };
+            Healing::default().configure(update).is_ok()
+        };
+        assert_eq!([0, 1, 100, 101].map(is_taken), [false, true, true, false]);
+    }
 }

@@ -290,6 +290,14 @@ impl Metadata {
     /// Checks the scheduler's state and the mirrors' changes in a decoded snapshot.
     pub(crate) fn check_healing(&self) -> Result<(), BadSnapshot> {
         self.healing.check()?;
+        if self.healing.view().settings.background_share.is_some()
+            && self.feature_level < FeatureLevel::BACKGROUND_SHARE
+        {
+            return Err(BadSnapshot::senseless(format!(
+                "the background share needs feature level {}",
+                FeatureLevel::BACKGROUND_SHARE
+            )));
+        }
         let mut mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         let is_used = !is_default(&self.healing)
             || self.volumes.iter().any(|volume| {

@@ -14,7 +14,7 @@ use proto_frame::frame::{
 };
 use proto_frame::runtime::wire::{ReceiveError, Receiver, Sender};
 use proto_tls::tls::{Denied, Peer};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use super::now_ms;
 use super::presence::Presence;
@@ -65,6 +65,8 @@ pub(super) struct Conn {
     pub(super) channels: RefCell<BTreeMap<u32, Rc<ReplicaCell>>>,
     /// The replicas that it has sent a snapshot reader's requests to.
     pub(super) read_replicas: RefCell<BTreeSet<ReplicaId>>,
+    /// Its turns, waiting or granted. Removing one ends it.
+    pub(super) turns: RefCell<BTreeMap<RequestKey, oneshot::Sender<u32>>>,
     /// When the liveness of its attaches was last renewed.
     pub(super) renewed_ms: Cell<u64>,
 }
@@ -91,6 +93,7 @@ impl Conn {
             closing: Cell::new(false),
             channels: RefCell::default(),
             read_replicas: RefCell::default(),
+            turns: RefCell::default(),
             renewed_ms: Cell::new(now_ms()),
         }
     }
@@ -106,6 +109,16 @@ impl Conn {
         self.out.borrow_mut().push(frame);
         self.heartbeat.borrow_mut().on_replied();
         self.wake_if(!might_read && self.may_read());
+    }
+
+    /// Ends the turn of this request, if it has one.
+    pub(super) fn end_turn(&self, request: RequestKey, worked_ms: Option<u32>) {
+        if let Some(end) = self.turns.borrow_mut().remove(&request)
+            && let Some(worked_ms) = worked_ms
+        {
+            // The task has gone only if the thread is stopping.
+            let _ = end.send(worked_ms);
+        }
     }
 
     /// At a limit the task sleeps without reading, so the code that frees room must wake it.

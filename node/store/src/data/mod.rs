@@ -12,6 +12,7 @@
 //! - [`shard`]: one data thread: its replicas, their connections, their disks;
 //! - [`channel`]: one connection: frames in, replies out;
 //! - [`server`]: accepts connections and reads their handshake; `trust`: who may connect;
+//! - `budget`: when background work may use a disk; `shared_budget`: its driver for all threads;
 //! - [`presence`]: when each gateway was last heard, and which replicas are intact;
 //! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts;
 //! - [`matcher`]: joins the headers and payloads of relayed writes; `forward`: sends payloads on to
@@ -21,6 +22,8 @@
 //! that the page cache can serve is answered in the wake-up that received it. Worker threads move
 //! the bytes of large requests.
 
+#[doc(hidden)]
+pub mod budget;
 pub mod channel;
 pub mod copy_window;
 mod forward;
@@ -31,6 +34,7 @@ pub mod pool;
 pub mod presence;
 pub mod server;
 pub mod shard;
+mod shared_budget;
 mod trust;
 
 pub use plane::{

@@ -20,9 +20,11 @@ use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 #[doc(hidden)]
 pub use self::rescue::Need;
 pub use self::sample::DiskSample;
+use super::budget::Rank;
 use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, PoolList, Purpose, blocking};
 pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
 use super::shard::{self, Command, Failed, How, ShardConfig, Sweeps};
+use super::shared_budget::Budgets;
 use super::{Trust, server, thread_of};
 use crate::lvm::Placed;
 use crate::lvm::tags::Owner;
@@ -184,6 +186,7 @@ pub struct DataPlane {
     cluster: ClusterId,
     addr: SocketAddr,
     pools: PoolList,
+    budgets: Budgets,
     threads: Vec<mpsc::Sender<Command>>,
     stop: watch::Sender<bool>,
     handles: Mutex<Vec<JoinHandle<()>>>,
@@ -243,6 +246,7 @@ impl DataPlane {
             engine,
             map_pages: map_pages() / n,
             sweeps: Sweeps::default(),
+            budgets: Budgets::new(),
         };
         let (threads, mut commands): (Vec<_>, Vec<_>) =
             (0..n).map(|_| mpsc::channel(COMMANDS)).unzip();
@@ -253,6 +257,7 @@ impl DataPlane {
             cluster,
             addr,
             pools,
+            budgets: shard_config.budgets.clone(),
             threads,
             stop,
             handles: Mutex::default(),
@@ -641,6 +646,18 @@ impl DataPlane {
 
 #[doc(hidden)]
 impl DataPlane {
+    /// Sets the percentage of a busy disk's time that background work gets.
+    pub fn set_background_share(&self, percent: u64) {
+        self.budgets.set_share(percent);
+    }
+
+    /// Runs `work` in a turn of the pool's background budget.
+    pub async fn in_background(&self, pool: &str, work: impl Future<Output = ()>) {
+        let turn = self.budgets.of(pool).turn(Rank::Upkeep).await;
+        work.await;
+        turn.end(0);
+    }
+
     /// Brings the wrapped keys that are stored with an open replica up to date.
     pub async fn store_keys(&self, spec: &ReplicaSpec) -> Result<(), ReplicaProblem> {
         let _lock = self.lock_replica(spec.replica).await;

@@ -15,6 +15,7 @@ mod completions;
 mod conversion;
 mod dispatch;
 mod fencing;
+mod folds;
 mod logging;
 mod metadata;
 mod recovery;

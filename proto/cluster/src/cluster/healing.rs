@@ -56,6 +56,20 @@ pub struct HealingSettings {
     pub rebuild_limit: Option<u64>,
     /// Time between two scrubs of a volume; `None` disables scheduled scrubs.
     pub scrub_every_ms: Option<u64>,
+    /// The percentage of a busy disk's time for background work; `None` means the default.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub background_share: Option<u64>,
+}
+
+#[doc(hidden)]
+impl HealingSettings {
+    pub const BACKGROUND_SHARES: std::ops::RangeInclusive<u64> = 1..=100;
+    pub const BACKGROUND_SHARE: u64 = 25;
+
+    pub fn background_percent(&self) -> u64 {
+        self.background_share.unwrap_or(Self::BACKGROUND_SHARE)
+    }
 }
 
 impl HealingSettings {
@@ -71,6 +85,7 @@ impl Default for HealingSettings {
             rebuild_after_ms: Some(Self::REBUILD_AFTER_MS),
             rebuild_limit: None,
             scrub_every_ms: Some(Self::SCRUB_EVERY_MS),
+            background_share: None,
         }
     }
 }
@@ -84,6 +99,10 @@ pub struct SettingsUpdate {
     pub rebuild_limit: Option<u64>,
     /// See [`HealingSettings::scrub_every_ms`].
     pub scrub_every_ms: Option<u64>,
+    /// In percent. It cannot be turned off.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub background_share: Option<u64>,
 }
 
 /// A node, or one of its pools.

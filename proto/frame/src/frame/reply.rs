@@ -143,6 +143,9 @@ pub struct AttachInfo {
     /// It has layout 7, and so answers `ListRecent`.
     #[doc(hidden)]
     pub has_layout_7: bool,
+    /// Its node answers `Turn`. The driver sets this, because it owns the budgets.
+    #[doc(hidden)]
+    pub grants_turns: bool,
 }
 
 /// The state of a run of regions: one bit each, bit 0 of byte 0 is `first`.
@@ -207,6 +210,7 @@ const FLAG_PARTIAL: u16 = 2;
 const FLAG_DISK_ERROR: u16 = 2;
 /// In a reply to an attach. An older gateway ignores the flag, but would refuse a longer body.
 const FLAG_LAYOUT_7: u16 = 2;
+const FLAG_TURNS: u16 = 0x10;
 /// In a reply to `ListRecent`.
 const FLAG_UNLISTED_LOSS: u16 = 2;
 
@@ -271,6 +275,11 @@ pub enum Reply {
         /// `None` if any block of a dirty region may have changed.
         blocks: Option<RecentBlocks>,
     },
+    /// Grants a turn. It covers one region, and then further ones until `slice_ms` have passed.
+    #[doc(hidden)]
+    Turn {
+        slice_ms: u32,
+    },
 }
 
 impl Reply {
@@ -296,6 +305,7 @@ impl Reply {
             Self::Layers(_) => Kind::ListLayers,
             Self::Usage { .. } => Kind::Measure,
             Self::Recent { .. } => Kind::ListRecent,
+            Self::Turn { .. } => Kind::Turn,
             Self::Regions(_) => Kind::ListRegions,
             Self::Hashes(_) => Kind::Hashes,
             Self::Allocation { .. } => Kind::Allocation,
@@ -325,6 +335,10 @@ impl Reply {
                 assemble(header, none, 0, |_| ())
             }
             Self::Done(_) => assemble(header, none, 0, |_| ()),
+            Self::Turn { slice_ms } => {
+                header.count = *slice_ms;
+                assemble(header, none, 0, |_| ())
+            }
             Self::FlushedFoundBad { first, count } => {
                 header.block = first.0.into();
                 header.count = *count;
@@ -352,6 +366,9 @@ impl Reply {
             Self::Attached(info) => {
                 if info.has_layout_7 {
                     header.flags = FLAG_LAYOUT_7;
+                }
+                if info.grants_turns {
+                    header.flags |= FLAG_TURNS;
                 }
                 assemble(header, none, 160, |b| {
                     b.put_u64_le(info.incarnation.0);
@@ -509,7 +526,11 @@ impl Reply {
                 // Older nodes omit this field.
                 asked: b.later_u64()?,
                 has_layout_7: header.flags & FLAG_LAYOUT_7 != 0,
+                grants_turns: header.flags & FLAG_TURNS != 0,
             }),
+            Kind::Turn => Self::Turn {
+                slice_ms: header.count,
+            },
             Kind::ListRecent => Self::Recent {
                 has_unlisted_loss: header.flags & FLAG_UNLISTED_LOSS != 0,
                 blocks: if b.remaining() > 0 {

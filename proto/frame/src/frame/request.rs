@@ -27,6 +27,8 @@ const FLAG_WRITTEN: u16 = 2;
 const FLAG_NO_ORIGIN: u16 = 2;
 /// In a `ListRecent`.
 const FLAG_MARKS_LOSS: u16 = 2;
+/// Turns a reader's read into a [`Request::BackgroundRead`].
+const FLAG_BACKGROUND: u16 = 2;
 
 /// The kind of a request, which its reply repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,13 +73,17 @@ pub enum Kind {
     Cut = 0x21,
     #[doc(hidden)]
     ListRecent = 0x22,
+    #[doc(hidden)]
+    Turn = 0x23,
+    #[doc(hidden)]
+    EndTurn = 0x24,
 }
 
 impl Kind {
-    /// Whether a request of this kind gets a reply of its own. The others belong to a
-    /// [`Request::WriteHeader`].
+    /// Whether a request of this kind gets a reply of its own. The others belong to an earlier
+    /// request, such as a [`Request::WriteHeader`].
     pub fn is_answered(self) -> bool {
-        !matches!(self, Self::Payload | Self::PayloadCheck)
+        !matches!(self, Self::Payload | Self::PayloadCheck | Self::EndTurn)
     }
 
     /// Whether it is the kind of a [`Request::Reader`].
@@ -89,7 +95,7 @@ impl Kind {
 impl TryFrom<u8> for Kind {
     type Error = FrameError;
     fn try_from(byte: u8) -> Result<Self, FrameError> {
-        const ALL: [Kind; 34] = [
+        const ALL: [Kind; 36] = [
             Kind::Hello,
             Kind::Attach,
             Kind::Read,
@@ -124,6 +130,8 @@ impl TryFrom<u8> for Kind {
             Kind::Measure,
             Kind::Cut,
             Kind::ListRecent,
+            Kind::Turn,
+            Kind::EndTurn,
         ];
         ALL.get(usize::from(byte).wrapping_sub(1))
             .copied()
@@ -379,9 +387,32 @@ pub enum Request {
     /// its deferred extents as suspect instead.
     #[doc(hidden)]
     ListRecent { marks_loss: bool },
+    /// Asks for a turn of background work on the replica's disk. The reply grants it, and may take
+    /// any time. `copies` is the number of in-sync replicas, if the work adds or reconciles one.
+    #[doc(hidden)]
+    Turn { copies: Option<u32> },
+    /// Ends or withdraws the `Turn` with the same tag. `worked_ms` is `None` if it was not used.
+    #[doc(hidden)]
+    EndTurn { worked_ms: Option<u32> },
+    /// A reader's read that waits for a turn. An older node serves it at once.
+    #[doc(hidden)]
+    BackgroundRead(Box<Request>),
 }
 
 impl Request {
+    /// Makes a reader's read wait for a turn, and leaves any other request as it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_background(self) -> Self {
+        match self {
+            Self::Reader {
+                query: ReaderQuery::Read { .. },
+                ..
+            } => Self::BackgroundRead(Box::new(self)),
+            request => request,
+        }
+    }
+
     /// The kind of this request.
     #[inline]
     pub fn kind(&self) -> Kind {
@@ -399,6 +430,9 @@ impl Request {
             Self::MarkAllDirty => Kind::MarkAllDirty,
             Self::Cut { .. } => Kind::Cut,
             Self::ListRecent { .. } => Kind::ListRecent,
+            Self::Turn { .. } => Kind::Turn,
+            Self::EndTurn { .. } => Kind::EndTurn,
+            Self::BackgroundRead(_) => Kind::ReadSnapshot,
             Self::StoreSet { .. } => Kind::StoreSet,
             Self::Hashes { .. } => Kind::Hashes,
             Self::CopyTo { .. } => Kind::CopyTo,
@@ -458,7 +492,7 @@ impl Request {
         }
     }
 
-    /// Like [`Self::into_parts`], by reference.
+    /// Like [`Self::into_parts`], by reference. A background read counts as the read itself.
     #[inline]
     pub fn parts(&self) -> (Generation, &Self) {
         match self {
@@ -466,6 +500,7 @@ impl Request {
                 generation,
                 request,
             } => (*generation, request),
+            Self::BackgroundRead(request) => (Generation(0), request),
             request => (Generation(0), request),
         }
     }
@@ -535,7 +570,9 @@ impl Request {
         };
         let none = Bytes::new();
         match request {
-            Self::InLayer { request, .. } => request.encode(channel, attach, tag),
+            Self::InLayer { request, .. } | Self::BackgroundRead(request) => {
+                request.encode(channel, attach, tag)
+            }
             Self::StoreCatalogue {
                 catalogue,
                 watermark,
@@ -597,6 +634,9 @@ impl Request {
                         (layer, None, block, count)
                     }
                 };
+                if matches!(self, Self::BackgroundRead(_)) {
+                    header.flags = FLAG_BACKGROUND;
+                }
                 header.code = layer.0;
                 header.block = block.0;
                 header.count = count;
@@ -680,6 +720,11 @@ impl Request {
             }),
             Self::ListRecent { marks_loss } => {
                 header.flags = if *marks_loss { FLAG_MARKS_LOSS } else { 0 };
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Turn { copies: number } | Self::EndTurn { worked_ms: number } => {
+                header.block = number.is_some().into();
+                header.count = number.unwrap_or(0);
                 assemble(header, none, 0, |_| ())
             }
             Self::Flush { flush } => {
@@ -892,6 +937,12 @@ impl Request {
             Kind::ListRecent => Self::ListRecent {
                 marks_loss: header.flags & FLAG_MARKS_LOSS != 0,
             },
+            Kind::Turn => Self::Turn {
+                copies: (header.block > 0).then_some(count),
+            },
+            Kind::EndTurn => Self::EndTurn {
+                worked_ms: (header.block > 0).then_some(count),
+            },
             Kind::StoreSet => Self::StoreSet {
                 accounted: b.bool()?,
                 set: read_set(&mut b)?,
@@ -995,9 +1046,14 @@ impl Request {
             },
             Kind::ReadSnapshot | Kind::ListChanges | Kind::Measure => {
                 let replica = ReplicaId(b.uuid()?);
-                Self::Reader {
+                let request = Self::Reader {
                     replica,
                     query: read_query(header, &mut b)?,
+                };
+                if header.flags & FLAG_BACKGROUND == 0 {
+                    request
+                } else {
+                    request.in_background()
                 }
             }
         };
@@ -1091,6 +1147,8 @@ fn kind_name(kind: Kind) -> &'static str {
         Kind::Measure => "measure",
         Kind::Cut => "cut",
         Kind::ListRecent => "list recent",
+        Kind::Turn => "turn",
+        Kind::EndTurn => "end turn",
     }
 }
 

@@ -394,6 +394,7 @@ fn requests() -> Vec<(Request, &'static str)> {
 fn replies() -> Vec<(Reply, &'static str)> {
     let info = AttachInfo {
         has_layout_7: false,
+        grants_turns: false,
         incarnation: Incarnation(0x11),
         held: AttachId {
             epoch: Epoch(1),
@@ -715,6 +716,26 @@ fn the_frames_about_layers_decode_to_what_was_encoded() {
     ];
     for reply in replies {
         assert_eq!(decode_reply(&reply.encode(9, ATTACH, 1)), Ok(reply));
+    }
+}
+
+#[test]
+fn requests_for_turns_survive_their_encoding() {
+    let read = Request::Reader {
+        replica: ReplicaId::default(),
+        query: ReaderQuery::Read {
+            layer: Generation(3),
+            block: BlockIndex(5),
+            count: 2,
+        },
+    };
+    let mut requests = vec![read.in_background()];
+    for number in [None, Some(0), Some(2)] {
+        requests.push(Request::Turn { copies: number });
+        requests.push(Request::EndTurn { worked_ms: number });
+    }
+    for request in requests {
+        assert_eq!(decode_request(&request.encode(9, ATTACH, 1)), Ok(request));
     }
 }
 
@@ -1057,7 +1078,7 @@ fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
     (
         proptest::array::uniform32(any::<u8>()),
         proptest::array::uniform24(any::<u8>()),
-        0u8..0x23,
+        0u8..0x25,
         any::<bool>(),
     )
         .prop_map(|(a, b, kind, is_reply)| {

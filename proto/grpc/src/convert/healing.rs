@@ -11,6 +11,7 @@ impl TryFrom<pb::HealingView> for HealingView {
                 rebuild_after_ms: settings.rebuild_after_ms.and_then(present),
                 rebuild_limit: settings.rebuild_limit.and_then(present),
                 scrub_every_ms: settings.scrub_every_ms.and_then(present),
+                background_share: settings.background_share.and_then(present),
             });
         let zone =
             |(node, zone): (u64, String)| check_name("zone", &zone).map(|()| (NodeId(node), zone));
@@ -28,12 +29,14 @@ impl From<HealingView> for pb::HealingView {
             rebuild_after_ms,
             rebuild_limit,
             scrub_every_ms,
+            background_share,
         } = view.settings;
         Self {
             settings: Some(pb::HealingSettings {
                 rebuild_after_ms,
                 rebuild_limit,
                 scrub_every_ms,
+                background_share,
             }),
             zones: view
                 .zones
@@ -52,12 +55,14 @@ impl From<pb::HealingSettings> for SettingsUpdate {
             rebuild_after_ms,
             rebuild_limit,
             scrub_every_ms,
+            background_share,
         }: pb::HealingSettings,
     ) -> Self {
         Self {
             rebuild_after_ms,
             rebuild_limit,
             scrub_every_ms,
+            background_share,
         }
     }
 }
@@ -67,12 +72,14 @@ impl From<SettingsUpdate> for pb::HealingSettings {
             rebuild_after_ms,
             rebuild_limit,
             scrub_every_ms,
+            background_share,
         }: SettingsUpdate,
     ) -> Self {
         Self {
             rebuild_after_ms,
             rebuild_limit,
             scrub_every_ms,
+            background_share,
         }
     }
 }

@@ -175,6 +175,7 @@ impl World {
         let Some(served) = self.nodes[node].served.remove(&conn) else {
             return;
         };
+        self.end_turns_of(node, conn);
         for replica in served.channels.into_values() {
             self.replica_step(replica, Input::ConnectionLost { conn: ConnId(conn) });
         }
@@ -258,6 +259,9 @@ impl World {
                     served.channels.insert(channel, replica);
                 }
                 self.replica_step(replica, Input::Heard { conn: ConnId(conn) });
+                let Some(request) = self.pass_budget(replica, conn, header, request) else {
+                    return;
+                };
                 if Matcher::handles(kind) {
                     return self.match_request(replica, role, conn, &header, request);
                 }

@@ -5,6 +5,7 @@ mod connections;
 mod faults;
 mod growth;
 mod show;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut, Range};
@@ -31,6 +32,7 @@ pub(crate) use self::connections::dial;
 use self::growth::Growth;
 use self::show::show_io;
 pub(crate) use self::show::{show_reply, show_request};
+use self::turns::{Holder, Turns};
 use crate::checker::Checker;
 use crate::disk::{Changed, Disk, DiskFaults, HANGS_FOR, LOG_PAGES, PAGE};
 use crate::env::Env;
@@ -97,6 +99,7 @@ pub struct Node {
     peers: BTreeMap<(usize, VolumeId), Peer>,
     copies: BTreeMap<u64, Copy>,
     next_copy: u64,
+    turns: Turns,
     /// The agent has sent a command to confirm that the locally applied metadata is current.
     confirms: bool,
     /// The command that the agent wants applied.
@@ -436,6 +439,7 @@ impl World {
         n.served.clear();
         n.peers.clear();
         n.copies.clear();
+        n.turns = Turns::default();
         n.wish = None;
         n.asked = None;
         if power {
@@ -512,6 +516,7 @@ impl World {
         r.is_open = false;
         self.env
             .log(|| format!("replica {replica} opens, {create:?}"));
+        self.limit_folds(replica, 0);
         self.convert_if_due(replica);
         self.replica_outputs(replica, out);
     }
@@ -647,6 +652,7 @@ impl World {
             );
         }
         self.replica_outputs(replica, out);
+        self.follow_folds(replica);
     }
 
     fn replica_outputs(&mut self, replica: usize, mut out: Vec<Output>) {
@@ -658,8 +664,19 @@ impl World {
                     channel,
                     tag,
                     attach,
-                    reply,
+                    mut reply,
                 } => {
+                    if let Reply::Attached(info) = &mut reply {
+                        info.grants_turns = self.has_budget(node);
+                    }
+                    self.end_timed_turn(
+                        node,
+                        Holder::Request {
+                            conn: conn.0,
+                            channel,
+                            tag,
+                        },
+                    );
                     self.env.log(|| {
                         format!(
                             "  replica {replica} -> conn {} {attach} #{tag} {}",

@@ -93,6 +93,11 @@ impl World {
                 let Some(&Link::Up { conn, .. }) = links.get(&(owner, volume, node)) else {
                     return;
                 };
+                let request = if owner == LinkOwner::Backup {
+                    request.in_background()
+                } else {
+                    request
+                };
                 let encoded = request.encode(0, AttachId::default(), tag);
                 self.send_frame(conn, Direction::Forward, encoded);
             }

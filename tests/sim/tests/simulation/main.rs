@@ -1,5 +1,6 @@
 //! The simulator's tests. Every seed is fixed, so a failure repeats.
 
+mod background;
 mod costs;
 mod coverage;
 mod damage;

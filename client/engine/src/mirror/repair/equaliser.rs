@@ -1,5 +1,5 @@
-//! Starts runs as the scheduler and the throttle allow, and passes their results to the other
-//! parts.
+//! Starts runs as the scheduler, the throttle and the disks' budgets allow, and passes their
+//! results to the other parts.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,7 @@ use super::copier::CopyLog;
 use super::run::{Outcome, Run, Status};
 use super::scheduler::{self, CompareRequest, Scheduler};
 use super::throttle::Throttle;
+use super::turns::{Turns, budgeted};
 use crate::mirror::block_mask::{BlockMask, block_count, first_block};
 use crate::mirror::dirty::DirtyRegions;
 use crate::mirror::flush::Flusher;
@@ -20,11 +21,12 @@ use crate::mirror::layers::Layers;
 use crate::mirror::limits::{MAX_BACKGROUND_REGIONS, MAX_DEMANDED_REGIONS};
 use crate::mirror::range_lock::{LockOwner, Locks};
 use crate::mirror::reconcile::Reconciler;
+use crate::mirror::region_set::RegionSet;
 use crate::mirror::replicas::{Divergence, Purpose, Replicas, Sent};
 use crate::mirror::step::Step;
 use crate::mirror::types::{Comparison, MirrorConfig};
 
-/// The volume counts as under load for this long after a request.
+/// For nodes without a budget, the mirror counts as under load for this long after a request.
 const UNDER_LOAD_MS: u64 = 50;
 
 /// The parts that equalising uses.
@@ -87,6 +89,8 @@ pub struct Equaliser {
     needs_poll: bool,
     scheduler: Scheduler,
     throttle: Throttle,
+    background_turns: Turns,
+    compare_turns: Turns,
     copy_log: CopyLog,
     compared_bytes: u64,
 }
@@ -102,6 +106,8 @@ impl Equaliser {
             needs_poll: false,
             scheduler: Scheduler::default(),
             throttle: Throttle::default(),
+            background_turns: Turns::default(),
+            compare_turns: Turns::default(),
             copy_log: CopyLog::default(),
             compared_bytes: 0,
         }
@@ -114,7 +120,16 @@ impl Equaliser {
     /// Whether no run is in progress, queued or delayed. Reconciliation and joins queue their
     /// regions elsewhere.
     pub fn has_nothing_to_do(&self) -> bool {
-        self.is_idle() && !self.needs_poll && self.scheduler.is_empty()
+        self.is_between_runs() && self.scheduler.queued_compares() == 0 && !self.has_turns()
+    }
+
+    /// Like [`Self::has_nothing_to_do`], but a comparison may be waiting for its turn.
+    pub fn is_between_runs(&self) -> bool {
+        self.is_idle() && !self.needs_poll && !self.scheduler.has_repairs()
+    }
+
+    pub fn has_turns(&self) -> bool {
+        !self.background_turns.is_empty() || !self.compare_turns.is_empty()
     }
 
     pub fn is_running(&self, region: RegionIndex) -> bool {
@@ -131,8 +146,7 @@ impl Equaliser {
 
     /// Whether there are regions to equalise in the background.
     pub fn has_background(reconciler: &Reconciler, replicas: &Replicas) -> bool {
-        !reconciler.pending().is_empty()
-            || scheduler::next_background(reconciler, replicas, |_| true).is_some()
+        scheduler::background(reconciler, replicas).any(|regions| !regions.is_empty())
     }
 
     pub fn compared_bytes(&self) -> u64 {
@@ -182,8 +196,7 @@ impl Equaliser {
     // ---- starting
     // runs --------------------------------------------------------------------------------------
 
-    /// Starts the runs that are due: urgent regions at once, and background regions as the volume's
-    /// load allows.
+    /// Starts the runs that are due: urgent regions at once, and the others in their turns.
     pub fn schedule(&mut self, step: &mut Step, cx: &mut Context, load: Load) {
         // Without a member every run would fail at once, and all regions would be tried in a single
         // step.
@@ -197,11 +210,26 @@ impl Equaliser {
         {
             self.start(step, cx, region, None);
         }
-        for _ in 0..self.scheduler.queued_compares() {
+        self.start_compares(step, cx, load);
+        self.start_background(step, cx, load);
+    }
+
+    fn start_compares(&mut self, step: &mut Step, cx: &mut Context, load: Load) {
+        let now = step.now;
+        let queued = self.scheduler.queued_compares();
+        // A close waits for the comparisons.
+        let needs_turn = queued > 0 && !load.closing && !budgeted(cx.replicas).is_empty();
+        let wanted = if needs_turn { queued } else { 0 };
+        self.compare_turns.advance(step, cx.replicas, None, wanted);
+        for _ in 0..queued {
+            if needs_turn && !self.compare_turns.has_ready() {
+                break;
+            }
             let Some(request) = self.scheduler.next_compare() else {
                 break;
             };
             if self.has_room() && self.may_start(now, request.region) {
+                self.compare_turns.on_start(now, request.region);
                 self.start(
                     step,
                     cx,
@@ -214,11 +242,6 @@ impl Equaliser {
             } else {
                 self.scheduler.queue_compare(request);
             }
-        }
-        if !load.closing {
-            // While writes are waiting for a join, throttling the join gains nothing.
-            let under_load = cx.set.meets_minimum() && now < load.last_request_at + UNDER_LOAD_MS;
-            self.start_background(step, cx, under_load);
         }
     }
 
@@ -237,8 +260,53 @@ impl Equaliser {
         demanded.or_else(|| self.scheduler.next_repair(repairable))
     }
 
-    fn start_background(&mut self, step: &mut Step, cx: &mut Context, under_load: bool) {
+    fn next_background(&self, now: u64, cx: &Context) -> Option<RegionIndex> {
+        scheduler::background(cx.reconciler, cx.replicas)
+            .flat_map(RegionSet::iter)
+            .find(|region| self.may_start(now, *region))
+    }
+
+    /// How many background regions could start if they had turns.
+    fn wanted_turns(&self, now: u64, cx: &Context) -> usize {
+        let left: usize = scheduler::background(cx.reconciler, cx.replicas)
+            .map(RegionSet::len)
+            .sum();
+        let wanted = left.min(self.throttle.allowance(now, false));
+        // The search is too slow for each of the volume's requests while the turns wait.
+        let is_waiting = self.is_idle()
+            && !self.background_turns.is_empty()
+            && !self.background_turns.has_ready();
+        if wanted > 0 && (is_waiting || self.next_background(now, cx).is_some()) {
+            wanted
+        } else {
+            0
+        }
+    }
+
+    fn start_background(&mut self, step: &mut Step, cx: &mut Context, load: Load) {
         let now = step.now;
+        let budgeted = budgeted(cx.replicas);
+        // While writes are waiting for a join, the join is not background work.
+        let yields = cx.set.meets_minimum();
+        let needs_turn = yields && !budgeted.is_empty();
+        let wanted = if needs_turn && !load.closing {
+            self.wanted_turns(now, cx)
+        } else {
+            0
+        };
+        // Unreconciled regions go first, because snapshots and the replay buffer depend on them.
+        let copies = if cx.reconciler.pending().is_empty() {
+            cx.set.members().len() as u32
+        } else {
+            0
+        };
+        self.background_turns
+            .advance(step, cx.replicas, Some(copies), wanted);
+        if load.closing {
+            return;
+        }
+        let under_load =
+            yields && budgeted != cx.replicas.live() && now < load.last_request_at + UNDER_LOAD_MS;
         let most = if under_load {
             1
         } else {
@@ -253,10 +321,11 @@ impl Equaliser {
             .count()
             < most
             && self.has_room()
-            && self.throttle.allows(now, under_load)
-            && let Some(region) =
-                scheduler::next_background(cx.reconciler, cx.replicas, |r| self.may_start(now, r))
+            && self.throttle.allowance(now, under_load) > 0
+            && (!needs_turn || self.background_turns.has_ready())
+            && let Some(region) = self.next_background(now, cx)
         {
+            self.background_turns.on_start(now, region);
             self.throttle.on_start(now, self.region_bytes(region));
             self.start(step, cx, region, None);
             // The run has already ended if it had no participant.
@@ -384,6 +453,11 @@ impl Equaliser {
         self.poll(step, cx, region)
     }
 
+    pub fn on_turn(&mut self, step: &mut Step, replicas: &mut Replicas, tag: u64, reply: &Reply) {
+        self.background_turns.on_reply(step, replicas, tag, reply);
+        self.compare_turns.on_reply(step, replicas, tag, reply);
+    }
+
     /// `slot` was evicted and left these requests unanswered.
     pub fn on_evicted(&mut self, replicas: &mut Replicas, slot: usize, unanswered: &[(u64, Sent)]) {
         for (tag, sent) in unanswered {
@@ -402,6 +476,8 @@ impl Equaliser {
     /// Every attach has ended, and the locks are gone.
     pub fn reset(&mut self) {
         self.jobs.clear();
+        self.background_turns = Turns::default();
+        self.compare_turns = Turns::default();
         self.scheduler.reset();
     }
 
@@ -475,6 +551,9 @@ impl Equaliser {
     /// Removes the region's run and releases its lock.
     fn release(&mut self, step: &Step, cx: &mut Context, region: RegionIndex) -> Job {
         let job = self.jobs.remove(&region).expect("the run was started");
+        let worked_ms = step.now.saturating_sub(job.locked_at);
+        self.background_turns.on_end(region, worked_ms);
+        self.compare_turns.on_end(region, worked_ms);
         if job.throttled {
             self.throttle.on_end(job.locked_at, step.now);
         }

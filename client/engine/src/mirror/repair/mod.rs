@@ -12,7 +12,8 @@
 //! join, and hashes only the blocks that the joining replicas have missed.
 //!
 //! - `scheduler`: which region comes next;
-//! - `throttle`: how fast background work may go;
+//! - `throttle`: the operator's limits on background work;
+//! - `turns`: its share of the disks' time;
 //! - `hashing`: collects the replicas' hashes of one layer;
 //! - `planner`: a pure function from hashes to what is copied from where;
 //! - `zeroes`: which blocks read as zeroes, however a replica stores them;
@@ -27,6 +28,7 @@ mod planner;
 mod run;
 mod scheduler;
 mod throttle;
+mod turns;
 mod zeroes;
 
 pub use equaliser::{Compared, Context, Equaliser, Load};

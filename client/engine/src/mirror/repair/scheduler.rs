@@ -1,10 +1,10 @@
 //! The queues of regions to equalise, their priorities, and when to retry a region.
 //!
-//! | Priority | Regions | Throttled |
+//! | Priority | Regions | Needs a turn |
 //! |---|---|---|
 //! | 1 | unreconciled, with a request waiting | no |
 //! | 2 | with a bad block | no |
-//! | 3 | to be compared, for verify or scrub | no |
+//! | 3 | to be compared, for verify or scrub | yes |
 //! | 4 | other unreconciled regions, then the backlogs of joining replicas | yes |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use proto_base::id::RegionIndex;
 
 use crate::mirror::reconcile::Reconciler;
+use crate::mirror::region_set::RegionSet;
 use crate::mirror::replicas::{JoinStage, Replicas};
 
 /// Delay before a region that could not be equalised is retried.
@@ -50,9 +51,9 @@ impl Scheduler {
         self.repairs.insert(region);
     }
 
-    /// Whether no repair or comparison is queued, and no region is delayed.
-    pub fn is_empty(&self) -> bool {
-        self.repairs.is_empty() && self.compares.is_empty() && self.retry_at.is_empty()
+    /// Whether a repair is queued, or a region is delayed.
+    pub fn has_repairs(&self) -> bool {
+        !self.repairs.is_empty() || !self.retry_at.is_empty()
     }
 
     pub fn has_repair(&self, region: RegionIndex) -> bool {
@@ -147,20 +148,14 @@ impl Scheduler {
     }
 }
 
-/// The next `eligible` region of background work.
-pub fn next_background(
-    reconciler: &Reconciler,
-    replicas: &Replicas,
-    eligible: impl Fn(RegionIndex) -> bool,
-) -> Option<RegionIndex> {
+/// The regions of background work, by priority. A region may be in several sets.
+pub fn background<'a>(
+    reconciler: &'a Reconciler,
+    replicas: &'a Replicas,
+) -> impl Iterator<Item = &'a RegionSet> {
     let joins = replicas
         .joining(|stage| stage == JoinStage::Equalising)
         .iter()
         .filter_map(|slot| replicas[slot].join());
-    let backlogs = joins.flat_map(|join| join.backlog().regions().iter());
-    reconciler
-        .pending()
-        .iter()
-        .chain(backlogs)
-        .find(|region| eligible(*region))
+    std::iter::once(reconciler.pending()).chain(joins.map(|join| join.backlog().regions()))
 }

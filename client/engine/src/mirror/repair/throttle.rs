@@ -1,19 +1,10 @@
-//! Pacing of background equalising, so that it leaves room for the volume's requests and obeys the
-//! operator's limit.
+//! The operator's limits on background equalising, and its pace on nodes without a budget.
 
-/// Under load, the mirrors of a volume together start one region per interval. These bounds give
-/// 100 MiB/s and 25 MiB/s.
-const MIN_INTERVAL_MS: u64 = 10;
-const MAX_INTERVAL_MS: u64 = 40;
-/// A region that takes longer than this is competing for a disk or a link.
-const UNCONTENDED_MS: u64 = 15;
-/// Each further millisecond lengthens the interval by this many milliseconds.
-const BACK_OFF_FACTOR: u64 = 5;
-/// The most that one region can move the duration estimate. A single sample says little: the region
-/// may have been cached, or have let requests go first.
-const MAX_ESTIMATE_STEP_MS: u64 = 2;
-/// The shortest pause between two regions under load.
-const MIN_PAUSE_MS: u64 = 4;
+use proto_base::limits::REGION_SIZE;
+
+/// With such a node, a mirror under load starts one region per interval, and pauses between two.
+const INTERVAL_MS: u64 = 10;
+const PAUSE_MS: u64 = 4;
 /// The clock ticks coarsely, so up to this much unused allowance under the rate limit is carried
 /// over.
 const CATCH_UP_MS: u64 = 100;
@@ -28,10 +19,6 @@ pub struct Throttle {
     rate_allows_at: u64,
     /// When the next region may start under load.
     load_allows_at: u64,
-    /// The volume's mirrors that have background work. They share the interval.
-    busy_mirrors: u64,
-    /// How long a region has recently taken.
-    estimate_ms: u64,
 }
 
 impl Throttle {
@@ -50,14 +37,17 @@ impl Throttle {
         self.rate_limit.into_iter().chain(self.rebuild_limit).min()
     }
 
-    pub fn set_busy_mirrors(&mut self, count: u64) {
-        self.busy_mirrors = count;
-    }
-
-    /// Whether a background region may start now.
-    pub fn allows(&self, now: u64, under_load: bool) -> bool {
-        (!under_load || now >= self.load_allows_at)
-            && (self.limit().is_none() || now >= self.rate_allows_at)
+    /// How many background regions may start now.
+    pub fn allowance(&self, now: u64, under_load: bool) -> usize {
+        if under_load && now < self.load_allows_at {
+            return 0;
+        }
+        let Some(limit) = self.limit() else {
+            return usize::MAX;
+        };
+        now.checked_sub(self.rate_allows_at).map_or(0, |unused_ms| {
+            1 + (limit / 1_000 * unused_ms.min(CATCH_UP_MS) / REGION_SIZE) as usize
+        })
     }
 
     pub fn on_start(&mut self, now: u64, bytes: u64) {
@@ -69,39 +59,6 @@ impl Throttle {
 
     /// A background region that got its lock at `locked_at` has ended.
     pub fn on_end(&mut self, locked_at: u64, now: u64) {
-        let took = now.saturating_sub(locked_at).min(MAX_INTERVAL_MS);
-        let lowest = self.estimate_ms.saturating_sub(MAX_ESTIMATE_STEP_MS);
-        self.estimate_ms = took.clamp(lowest, self.estimate_ms + MAX_ESTIMATE_STEP_MS);
-        let back_off = self.estimate_ms.saturating_sub(UNCONTENDED_MS) * BACK_OFF_FACTOR;
-        let interval = MAX_INTERVAL_MS.min(MIN_INTERVAL_MS + back_off);
-        let mirrors = self.busy_mirrors.max(1);
-        self.load_allows_at = (locked_at + interval * mirrors).max(now + MIN_PAUSE_MS * mirrors);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn resync_under_load_slows_down_while_regions_stay_slow() {
-        let mut throttle = Throttle {
-            busy_mirrors: 5,
-            ..Throttle::default()
-        };
-        // The interval between two region starts, after `regions` regions that each took `took_ms`.
-        let mut interval = |regions: usize, took_ms: u64| {
-            for _ in 0..regions {
-                throttle.on_end(0, took_ms);
-            }
-            throttle.load_allows_at
-        };
-        assert_eq!(interval(10, 6), 50);
-        assert_eq!(interval(1, 22), 50, "one slow region changes nothing");
-        assert_eq!(interval(10, 18), 125);
-        assert_eq!(interval(10, 100), 200, "the interval is bounded");
-        assert_eq!(interval(1, 300), 320, "there is always a pause");
-        assert_eq!(interval(1, 1), 200, "one fast region changes nothing");
-        assert_eq!(interval(20, 6), 50);
+        self.load_allows_at = (locked_at + INTERVAL_MS).max(now + PAUSE_MS);
     }
 }

@@ -27,6 +27,7 @@ pub enum Purpose {
     Replay(usize),
     Flush(FlushNo),
     Equalise(RegionIndex),
+    Turn,
     ClearDirty,
     ClearSuspect,
     /// The cut with this number.

@@ -86,6 +86,7 @@ impl Client {
             top,
             snapshot_version: None,
             timeout: USAGE_TIMEOUT,
+            is_background: false,
         };
         let bytes = ReaderThread::spawn(self, view, subject)
             .await?
@@ -135,6 +136,7 @@ impl Client {
             top,
             snapshot_version: Some(catalogue.version),
             timeout: READ_TIMEOUT,
+            is_background: self.job.is_some(),
         };
         let thread = ReaderThread::spawn(self, view, subject).await?;
         Ok(SnapshotHandle {

@@ -11,7 +11,7 @@ use client_block::allocation::Allocation;
 use client_block::clock::now_ms;
 use client_control::control::{ControlClient, ViewReceiver};
 use client_engine::mirror::TICK_MS;
-use client_engine::origin::{self, Input, LinkInput, Links, Output, ReadError, Reader};
+use client_engine::origin::{self, Input, LinkInput, LinkOutput, Links, Output, ReadError, Reader};
 use futures::future::{Fuse, FusedFuture, FutureExt};
 use proto_base::catalogue::{Catalogue, Origin};
 use proto_base::id::Generation;
@@ -37,6 +37,8 @@ pub(super) struct Subject {
     pub snapshot_version: Option<u64>,
     /// How long a request waits for a mirror that serves nothing.
     pub timeout: Duration,
+    /// The reads wait for their disks' background budgets.
+    pub is_background: bool,
 }
 
 type Reply = oneshot::Sender<Result<Output, Error>>;
@@ -250,6 +252,20 @@ impl Driver {
         self.reader.step(now_ms(), input, &mut outputs);
         for output in outputs {
             match output {
+                Output::Link(LinkOutput::Send {
+                    volume,
+                    node,
+                    tag,
+                    request,
+                }) if self.subject.is_background => {
+                    let request = request.in_background();
+                    self.links.apply(LinkOutput::Send {
+                        volume,
+                        node,
+                        tag,
+                        request,
+                    });
+                }
                 Output::Link(output) => self.links.apply(output),
                 Output::Read { id, .. }
                 | Output::Mapped { id, .. }

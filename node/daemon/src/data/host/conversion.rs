@@ -149,7 +149,7 @@ impl Replicas {
             self.set_obstacle(placed.replica, obstacle);
         }
         for placed in queue {
-            self.convert(placed).await;
+            self.plane.in_background(pool, self.convert(placed)).await;
         }
         is_settled
     }

@@ -22,7 +22,8 @@ use super::sweeps::Sweeping;
 use crate::data::now_ms;
 use crate::data::plane::{ReplicaSpec, ReplicaState, ReplicaStatus};
 use crate::data::presence::Intactness;
-use crate::replica::history::{HistoryStatus, PoolShare};
+use crate::data::shared_budget::SharedBudget;
+use crate::replica::history::{Folds, HistoryStatus, PoolShare};
 use crate::replica::{
     Config, ConversionState, Create, FaultReason, FileLengths, Input, Notice, OpId, OpenError,
     OpenReport, Output, ReplicaCore, ReplicaIds,
@@ -45,6 +46,7 @@ pub(in crate::data) struct ReplicaCell {
     appends: RefCell<Appends>,
     sweeping: RefCell<Option<Sweeping>>,
     intactness: Arc<Intactness>,
+    budget: Arc<SharedBudget>,
 }
 
 struct Inner {
@@ -132,7 +134,7 @@ impl Inner {
 
 impl ReplicaCell {
     /// A replica that refuses all requests until it is opened.
-    pub(super) fn new(spec: ReplicaSpec) -> Self {
+    pub(super) fn new(spec: ReplicaSpec, budget: Arc<SharedBudget>) -> Self {
         let inner = Inner {
             state: State::Refused("it has not been opened".to_owned()),
             files: None,
@@ -151,6 +153,7 @@ impl ReplicaCell {
             appends: RefCell::default(),
             sweeping: RefCell::default(),
             intactness,
+            budget,
         }
     }
 
@@ -164,6 +167,10 @@ impl ReplicaCell {
 
     pub(super) fn sweeping(&self) -> RefMut<'_, Option<Sweeping>> {
         self.sweeping.borrow_mut()
+    }
+
+    pub(super) fn budget(&self) -> &Arc<SharedBudget> {
+        &self.budget
     }
 
     pub(super) fn spec(&self) -> &ReplicaSpec {
@@ -294,6 +301,20 @@ impl ReplicaCell {
         }
     }
 
+    pub(super) fn folds(&self) -> Folds {
+        match &self.inner.borrow().state {
+            State::Open(core) => core.folds(),
+            _ => Folds::Idle,
+        }
+    }
+
+    /// See [`ReplicaCore::limit_folds`].
+    pub(super) fn limit_folds(&self, blocks: usize) {
+        if let Some(core) = self.inner.borrow_mut().state.core() {
+            core.limit_folds(blocks);
+        }
+    }
+
     /// See [`ReplicaCore::set_pool_share`].
     pub(super) fn set_pool_share(&self, share: Option<PoolShare>) {
         if let Some(core) = self.inner.borrow_mut().state.core() {
@@ -355,6 +376,7 @@ impl ReplicaCell {
             How::Open => ReplicaCore::open_as(format, config, lengths, &mut out),
         };
         core.set_pool_share(None);
+        core.limit_folds(0);
         if let Some(memory) = self.core_files().checksum_memory() {
             core.set_checksum_memory(memory);
         }

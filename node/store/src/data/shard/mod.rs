@@ -14,7 +14,8 @@
 //! - `counters`: their statistics;
 //! - `appends`: where to allocate file space ahead of a growing log;
 //! - `growth`: growing the storage under a paused core;
-//! - `sweeps`: the pool space that a deleted snapshot's sweep may hold.
+//! - `sweeps`: the pool space and the turns of a deleted snapshot's sweep;
+//! - `turns`: the requests that wait for a disk's background budget.
 
 mod appends;
 mod cell;
@@ -27,6 +28,7 @@ mod lanes;
 mod relay;
 mod replicas;
 mod sweeps;
+mod turns;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -48,11 +50,13 @@ use self::connections::Connections;
 use self::disk::DiskQueue;
 use self::replicas::Replicas;
 pub(super) use self::sweeps::Sweeps;
-use super::channel::{self, Conn};
+use super::budget::is_foreground;
+use super::channel::{self, Conn, RequestKey};
 use super::forward::Forwarders;
 use super::matcher::Matcher;
 use super::peer::Peers;
 use super::plane::{ReplicaSpec, StartError};
+use super::shared_budget::Budgets;
 use super::{Trust, now_ms};
 use crate::replica::{CopyError, CopyToken, DiskIo, FileKind, FileLengths, Input, Output};
 use crate::store::{Engine, EngineKind, ReplicaFiles};
@@ -89,6 +93,7 @@ pub(super) struct ShardConfig {
     /// Block-map pages that the thread's replicas may cache together.
     pub(super) map_pages: usize,
     pub(super) sweeps: Sweeps,
+    pub(super) budgets: Budgets,
 }
 
 /// A completed copy: the source replica, the generation of its core, the copy's token and the
@@ -135,7 +140,7 @@ pub(super) async fn run(
     let shard = Shard(Rc::new_cyclic(|me| {
         RefCell::new(Thread {
             me: me.clone(),
-            replicas: Replicas::new(config.map_pages),
+            replicas: Replicas::new(config.map_pages, config.budgets.clone()),
             config,
             conns: Connections::default(),
             disk: DiskQueue::new(engine, background_due.clone()),
@@ -206,7 +211,7 @@ impl Shard {
                 return;
             }
             for (header, request) in requests.drain(..) {
-                thread.request(conn, via, &header, request);
+                thread.request(now, conn, via, &header, request);
             }
             thread.pump();
             // This comes last, because an inline sync would use up the busy-poll period.
@@ -403,13 +408,21 @@ impl Thread {
     }
 
     fn end_attaches(&mut self, conn: &Conn) {
+        conn.turns.borrow_mut().clear();
         for cell in conn.channels.take().values() {
             self.input(cell, Input::ConnectionLost { conn: conn.id });
         }
     }
 
     /// Serves a request that has arrived on `via`, which is `conn` or one of its lanes.
-    fn request(&mut self, conn: &Rc<Conn>, via: &Rc<Conn>, header: &Header, request: Request) {
+    fn request(
+        &mut self,
+        now: u64,
+        conn: &Rc<Conn>,
+        via: &Rc<Conn>,
+        header: &Header,
+        request: Request,
+    ) {
         let Header {
             kind,
             channel,
@@ -423,6 +436,11 @@ impl Thread {
             request => match self.replicas.route(conn, channel, &request) {
                 Ok(cell) => {
                     self.conns.on_request(via, header);
+                    if is_foreground(&request) {
+                        cell.budget().on_foreground(now);
+                    } else if matches!(kind, Kind::Turn | Kind::EndTurn | Kind::ReadSnapshot) {
+                        return self.turn_request(conn, cell, header, request);
+                    }
                     if Matcher::handles(kind) {
                         return self.relay(conn, via, &cell, header, request);
                     }
@@ -465,6 +483,7 @@ impl Thread {
         cell.step(input, &mut out);
         self.execute(cell, &mut out);
         self.out = out;
+        self.follow_folds(cell);
     }
 
     fn execute(&mut self, cell: &Rc<ReplicaCell>, out: &mut Vec<Output>) {
@@ -475,9 +494,16 @@ impl Thread {
                     channel,
                     tag,
                     attach,
-                    reply,
+                    mut reply,
                 } => {
+                    if let Reply::Attached(info) = &mut reply {
+                        info.grants_turns = true;
+                    }
                     if let Some(conn) = self.conns.get(conn) {
+                        // Only a reader has no attach.
+                        if attach == AttachId::default() {
+                            conn.end_turn(RequestKey::new(channel, tag), None);
+                        }
                         self.conns.reply(&conn, channel, tag, attach, &reply);
                     }
                 }

@@ -11,6 +11,7 @@ use proto_frame::frame::{Code, PeerRole, Request};
 use super::cell::ReplicaCell;
 use crate::data::channel::{Conn, MAX_CHANNELS};
 use crate::data::plane::{DiskSample, ReplicaSpec};
+use crate::data::shared_budget::Budgets;
 
 /// Block-map pages that each replica may cache, however many replicas there are.
 const MIN_MAP_PAGES: usize = 64;
@@ -21,14 +22,16 @@ pub(super) struct Replicas {
     map_pages: usize,
     /// The statistics of removed replicas, by pool.
     removed: BTreeMap<String, DiskStats>,
+    budgets: Budgets,
 }
 
 impl Replicas {
-    pub(super) fn new(map_pages: usize) -> Self {
+    pub(super) fn new(map_pages: usize, budgets: Budgets) -> Self {
         Self {
             cells: BTreeMap::new(),
             map_pages,
             removed: BTreeMap::new(),
+            budgets,
         }
     }
 
@@ -53,7 +56,8 @@ impl Replicas {
             }
             known.close_now();
         }
-        let cell = Rc::new(ReplicaCell::new(spec));
+        let budget = self.budgets.of(&spec.pool);
+        let cell = Rc::new(ReplicaCell::new(spec, budget));
         self.cells.insert(cell.spec().replica, cell.clone());
         cell
     }

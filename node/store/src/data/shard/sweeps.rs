@@ -1,12 +1,14 @@
 //! Tells each replica that sweeps its snapshot area how much of its pool's free space it may hold
-//! (S9).
+//! (S9), and gets a turn for each batch of its folds.
 
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use super::{ReplicaCell, Thread};
+use crate::data::budget::Rank;
+use crate::data::shared_budget::Turn;
 use crate::replica::Input;
-use crate::replica::history::PoolShare;
+use crate::replica::history::{Folds, PoolShare};
 use crate::replica::layout::PAGE;
 use crate::store::ReplicaFiles;
 
@@ -20,6 +22,9 @@ pub(super) struct Sweeping {
     _counted: Weak<()>,
     is_measuring: bool,
     has_warned: bool,
+    awaits_turn: bool,
+    /// The turn of the folds in progress.
+    turn: Option<Turn>,
 }
 
 impl Sweeps {
@@ -28,6 +33,8 @@ impl Sweeps {
             _counted: Arc::downgrade(&self.0),
             is_measuring: false,
             has_warned: false,
+            awaits_turn: false,
+            turn: None,
         }
     }
 
@@ -54,6 +61,40 @@ impl Thread {
         if !std::mem::replace(&mut sweeping.is_measuring, true) {
             self.measure(cell.clone());
         }
+    }
+
+    /// Due after every input of a core.
+    #[inline]
+    pub(super) fn follow_folds(&self, cell: &Rc<ReplicaCell>) {
+        let mut sweeping = cell.sweeping();
+        let Some(sweeping) = sweeping.as_mut() else {
+            return;
+        };
+        let folds = cell.folds();
+        if folds != Folds::Running
+            && let Some(turn) = sweeping.turn.take()
+        {
+            turn.end(0);
+        }
+        if folds == Folds::Waiting && !std::mem::replace(&mut sweeping.awaits_turn, true) {
+            self.fold_in_turn(cell.clone());
+        }
+    }
+
+    fn fold_in_turn(&self, cell: Rc<ReplicaCell>) {
+        let shard = self.shard();
+        tokio::task::spawn_local(async move {
+            let turn = cell.budget().turn(Rank::Upkeep).await;
+            cell.limit_folds(turn.pace.fold_blocks());
+            if let Some(sweeping) = cell.sweeping().as_mut() {
+                sweeping.awaits_turn = false;
+                sweeping.turn = Some(turn);
+            }
+            shard.with(|thread| {
+                thread.input(&cell, Input::Tick);
+                thread.pump();
+            });
+        });
     }
 
     /// Measures the pool on another thread, because that can wait for a disk.

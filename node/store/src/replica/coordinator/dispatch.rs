@@ -89,6 +89,9 @@ impl ReplicaCore {
             | Request::Payload { .. }
             | Request::PayloadCheck
             | Request::Lane { .. }
+            | Request::Turn { .. }
+            | Request::EndTurn { .. }
+            | Request::BackgroundRead(_)
             | Request::InLayer { .. } => return Err(Refusal::new(Code::Invalid)),
             Request::CopyWrite { replica, .. } if replica != ids.replica => {
                 return Err(Refusal::new(Code::UnknownReplica));

@@ -75,6 +75,7 @@ impl ReplicaCore {
             suspect: (self.dirty.suspect().ones() as u32)
                 .max(self.deferral.has_unlisted_loss().into()),
             has_layout_7: self.log.has_laps(),
+            grants_turns: false,
             kept: self.journal.was_intact_at_open(),
             rebuilt: self.superblock.rebuilt,
         };

@@ -44,6 +44,7 @@ pub use self::offline::{Located, Offline, read_catalogue};
 pub(super) use self::open::{LoadError, Loaded, Loader, ReadResult};
 pub use self::pages::CATALOGUE_COPY_BYTES;
 pub(super) use self::pages::Version;
+pub use self::sweep::Folds;
 use self::sweep::Sweep;
 pub(super) use self::sweep::{Folded, Task, step_budget};
 pub(super) use self::tree::Tree;

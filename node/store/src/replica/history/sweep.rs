@@ -18,6 +18,7 @@ use super::loan::{Loan, PoolShare};
 use super::pages::Version;
 use super::tree::Tree;
 use super::window::Window;
+use crate::data::budget::MAX_COST_MS;
 use crate::replica::changes::Changes;
 use crate::replica::disk::Disk;
 use crate::replica::interface::Output;
@@ -65,6 +66,16 @@ struct Fold {
     borrowed: u64,
 }
 
+/// What the sweep needs from its disk's background budget.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Folds {
+    Idle,
+    /// A batch waits for a turn.
+    Waiting,
+    Running,
+}
+
 /// What follows from the end of a fold.
 pub(in crate::replica) struct Folded {
     /// The region's dirty bit is to be cleared.
@@ -89,6 +100,10 @@ pub(in crate::replica) struct Sweep {
     /// The regions that have a [`Task`].
     folding: BTreeMap<u64, Fold>,
     batch: Batch,
+    /// The driver's limit on the blocks of the next batch. It falls to 0 after that batch.
+    limit: Option<usize>,
+    /// A fold has met that limit.
+    is_held: bool,
     /// Requests that wait for a fold.
     waiters: Vec<u64>,
 }
@@ -110,6 +125,21 @@ impl Sweep {
 
     pub(super) fn lacks_space(&self) -> bool {
         self.lacks_space
+    }
+
+    pub fn set_limit(&mut self, blocks: usize) {
+        self.limit = Some(blocks);
+        self.is_held = false;
+    }
+
+    pub fn folds(&self) -> Folds {
+        if !self.folding.is_empty() {
+            Folds::Running
+        } else if self.is_held {
+            Folds::Waiting
+        } else {
+            Folds::Idle
+        }
     }
 
     pub fn set_share(&mut self, share: Option<PoolShare>) {
@@ -200,8 +230,8 @@ impl Sweep {
         }
     }
 
-    /// Visits some regions, and returns the requests to start. While the replica `is_busy`, those
-    /// take at most half of the time. `budget` begins at [`step_budget`].
+    /// Visits some regions, and returns the requests to start. `budget` begins at
+    /// [`step_budget`].
     ///
     /// For each region with versions (S9):
     ///
@@ -227,13 +257,16 @@ impl Sweep {
     ) -> Vec<Task> {
         self.loan.repay(area.space.take_returned());
         if self.batch.regions > 0 && self.folding.is_empty() {
-            let began_ms = std::mem::take(&mut self.batch).began_ms;
-            self.resume_at = self
-                .resume_at
-                .max(if is_busy { now + (now - began_ms) } else { 0 });
+            let took_ms = now - std::mem::take(&mut self.batch).began_ms;
+            self.limit = self.limit.map(|_| 0);
+            // Scattered folds on a slow disk take far longer than their turn is charged.
+            if is_busy && took_ms > MAX_COST_MS {
+                self.resume_at = self.resume_at.max(now + took_ms);
+            }
         }
         let mut tasks = Vec::new();
         while now >= self.resume_at
+            && !self.is_held
             && self.batch.regions < BATCH_REGIONS
             && self.batch.blocks < BATCH_BLOCKS
         {
@@ -273,6 +306,10 @@ impl Sweep {
             let mut found = examine(&versions, tree, area);
             if !found.of_root.is_empty() {
                 if !self.loan.is_known() {
+                    break;
+                }
+                if self.limit.is_some_and(|limit| self.batch.blocks >= limit) {
+                    self.is_held = true;
                     break;
                 }
                 let window = self

@@ -84,6 +84,7 @@ pub enum BadValue {
     // The cluster's settings.
     HealingTime { field: &'static str },
     RebuildLimit { least: u64 },
+    BackgroundShare,
     FeatureLevel,
     Voters { most: usize },
     NotifierDelay,
@@ -315,6 +316,7 @@ impl BadValue {
                 "rebuild-limit",
                 format!("must be at least {} KiB/s", least >> 10),
             ),
+            Self::BackgroundShare => invalid("background-share", "must be from 1 to 100 percent"),
             Self::FeatureLevel => invalid("level", "must be 2 or higher"),
             Self::Voters { most } => invalid("voters", format!("must be 1 to {most} members")),
             Self::NotifierDelay => invalid("the delay", "must be from 3 seconds to 1 hour"),

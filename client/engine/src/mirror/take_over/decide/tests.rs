@@ -71,6 +71,7 @@ fn case(states: &[State]) -> Case {
         };
         let info = AttachInfo {
             has_layout_7: false,
+            grants_turns: false,
             incarnation: Default::default(),
             held: AttachId::default(),
             asked: 0,
