@@ -12,6 +12,8 @@ const RELATED: &[(&str, &str, &str)] = &[
     ("snapshot", "clone", "clone-volume"),
     ("snapshot", "diff", "list-changes"),
     ("snapshot", "schedule", "set-schedule"),
+    ("snapshot", "mount", "browse"),
+    ("backup", "mount", "browse"),
     ("backup", "create", "backup-volume"),
     ("backup", "restore", "restore-volume"),
     ("volume", "snapshot", "create-snapshot"),

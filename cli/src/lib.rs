@@ -6,6 +6,7 @@
 pub mod commands;
 mod daemon_config;
 mod daemon_report;
+mod download;
 mod guess;
 mod help;
 mod host;
@@ -142,8 +143,10 @@ enum Command {
     FlattenVolume(commands::volume::FlattenArgs),
     /// List the byte ranges that differ between two snapshots of a volume
     ListChanges(commands::changes::ListChanges),
-    /// Serve a snapshot, or a volume that is not exported, over NBD until interrupted
+    /// Serve a snapshot, a backup, or a volume that is not exported, over NBD until interrupted
     ServeNbd(Box<commands::nbd::ServeArgs>),
+    /// Mount the files of a snapshot or a backup read-only until interrupted
+    Browse(Box<commands::nbd::browse::BrowseArgs>),
     /// Resume a blocked volume without its unreachable replicas; this may lose data
     RecoverVolume(commands::volume::RecoverArgs),
     /// Form a new quorum from the surviving members, or from their replicas; this may lose data
@@ -324,6 +327,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::FlattenVolume(args) => Box::pin(commands::volume::flatten(config, args)),
         Command::ListChanges(args) => Box::pin(commands::changes::run(config, args)),
         Command::ServeNbd(args) => Box::pin(commands::nbd::run(config, *args)),
+        Command::Browse(args) => Box::pin(commands::nbd::browse::run(config, *args)),
         Command::RecoverVolume(args) => Box::pin(commands::volume::recover(config, args)),
         Command::RecoverCluster(args) => {
             Box::pin(commands::recovery::recover_cluster(config, args))

@@ -51,7 +51,12 @@ pub(crate) struct RepositoryArgs {
 
 impl RepositoryArgs {
     pub fn is_given(&self) -> bool {
-        self.key_file.is_some() || self.past().is_some() || self.unresolved() != Access::default()
+        self.key_file.is_some() || self.has_store_options()
+    }
+
+    /// Whether a flag other than `--key-file` is given.
+    pub fn has_store_options(&self) -> bool {
+        self.past().is_some() || self.unresolved() != Access::default()
     }
 
     fn past(&self) -> Option<Past> {

@@ -10,6 +10,10 @@ pub enum Package {
     Dmsetup,
     Lvm,
     UtilLinux,
+    Mount,
+    Fuse,
+    Nbdfuse,
+    Guestmount,
 }
 
 impl Package {
@@ -26,6 +30,10 @@ impl Package {
             Self::Dmsetup => ("dmsetup", "device-mapper"),
             Self::Lvm => ("lvm2", "lvm2"),
             Self::UtilLinux => ("util-linux", "util-linux"),
+            Self::Mount => ("mount", "util-linux"),
+            Self::Fuse => ("fuse3", "fuse"),
+            Self::Nbdfuse => ("libnbd-bin", "nbdfuse"),
+            Self::Guestmount => ("guestmount", "libguestfs"),
         };
         let values = os_release
             .lines()

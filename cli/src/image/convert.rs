@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use proto_base::text::printable;
-use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::Value;
 
 use super::format::{DiskFormat, TRAILER_BYTES};
 use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::host::child::end_with_this_thread;
 use crate::host::tool::Tool;
 
 /// `qemu-img` gets open files, so that it reads the file that was checked, and the temporary file
@@ -132,6 +132,7 @@ impl Conversion {
             if let Some(target) = target {
                 command.arg(STDOUT).stdout(target.try_clone()?);
             }
+            // A conversion that outlived a killed import would go on filling the temporary file.
             end_with_this_thread(&mut command);
             command.output()
         };
@@ -178,17 +179,6 @@ impl Conversion {
         .of_kind(ErrorKind::Invalid)
         .next("if you trust the image, add --allow-external-files")
     }
-}
-
-/// A conversion that outlived a killed import would go on filling the temporary file.
-#[expect(
-    unsafe_code,
-    reason = "there is no safe way to run between fork and exec"
-)]
-fn end_with_this_thread(command: &mut std::process::Command) {
-    use std::os::unix::process::CommandExt;
-    // SAFETY: the closure makes one system call, and neither allocates nor takes a lock.
-    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
 }
 
 /// The kind of other file that an image with this first sector names.

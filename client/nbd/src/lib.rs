@@ -1,4 +1,4 @@
-//! An NBD server for one disk, with the fixed newstyle handshake. Only `cluster serve-nbd` uses it.
+//! An NBD server for one disk, with the fixed newstyle handshake. `serve-nbd` and `browse` use it.
 //!
 //! - `handshake`: negotiates the options of one connection, without I/O;
 //! - `request`, `reply`: check a request and encode its reply, without I/O;

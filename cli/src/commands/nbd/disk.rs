@@ -1,4 +1,4 @@
-//! An open volume or snapshot as the NBD server's disk.
+//! An open volume, snapshot or backup as the NBD server's disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,6 +11,8 @@ use client_session::api::{Changes, Error, SnapshotHandle, VolumeHandle};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
+use super::backup::BackupDisk;
+
 const _: () =
     assert!(client_nbd::MAX_TRANSFER_BYTES as u64 <= client_session::api::MAX_TRANSFER_BYTES);
 
@@ -20,13 +22,21 @@ pub(super) enum Source {
         handle: SnapshotHandle,
         changes: Option<Changes>,
     },
+    Backup(Box<BackupDisk>),
 }
 
 impl Source {
-    pub fn size(&self) -> u64 {
-        match self {
+    pub fn export(&self, name: &str) -> Export {
+        let size_bytes = match self {
             Self::Volume(handle) => handle.size(),
             Self::Snapshot { handle, .. } => handle.size(),
+            Self::Backup(backup) => backup.size(),
+        };
+        Export {
+            name: name.into(),
+            size_bytes,
+            is_read_only: !matches!(self, Self::Volume(_)),
+            dirty_bitmap: None,
         }
     }
 }
@@ -59,15 +69,26 @@ impl Served {
     ) -> Option<Error> {
         match &self.source {
             Source::Volume(handle) => handle.run_local(|_| server).await.unwrap_or_else(Some),
-            Source::Snapshot { .. } => server.await,
+            Source::Snapshot { .. } | Source::Backup(_) => server.await,
         }
     }
 
-    /// Flushes a volume, and releases its session.
+    /// Protects a backup from pruning until [`Self::close`].
+    pub async fn hold(&self) {
+        if let Source::Backup(backup) = &self.source {
+            backup.hold().take().await;
+        }
+    }
+
+    /// Flushes a volume and releases its session, or releases a backup's hold.
     pub async fn close(&self) -> Result<(), Error> {
         match &self.source {
             Source::Volume(handle) => handle.close().await,
             Source::Snapshot { .. } => Ok(()),
+            Source::Backup(backup) => {
+                backup.hold().release().await;
+                Ok(())
+            }
         }
     }
 
@@ -104,8 +125,11 @@ impl Disk for Served {
                     .read(offset, len as usize)
                     .await
                     .map(|data| vec![data]),
-                (Source::Snapshot { .. }, BlockRequest::Flush) => Ok(Vec::new()),
-                (Source::Snapshot { .. }, _) => unreachable!("a read-only export refuses changes"),
+                (Source::Backup(backup), BlockRequest::Read { offset, len }) => {
+                    return Ok(vec![backup.read(offset, len).await?]);
+                }
+                (_, BlockRequest::Flush) => Ok(Vec::new()),
+                _ => unreachable!("a read-only export refuses changes"),
             };
             result.map_err(|error| self.report(error))
         })
@@ -121,6 +145,9 @@ impl Disk for Served {
                 (Source::Volume(handle), Context::Allocation) => handle.allocation(bytes).await,
                 (Source::Snapshot { handle, .. }, Context::Allocation) => {
                     handle.allocation(bytes).await
+                }
+                (Source::Backup(backup), Context::Allocation) => {
+                    return backup.allocation(bytes).await;
                 }
                 (
                     Source::Snapshot {

@@ -1,6 +1,17 @@
-//! `cluster serve-nbd`.
+//! `cluster serve-nbd`, and `cluster browse`, which mounts what that server serves.
+//!
+//! - `open`: finds and opens the volume, snapshot or backup that the arguments name;
+//! - `disk`: performs the server's requests on it;
+//! - `backup`, `read_ahead`, `hold`: a backup as a disk;
+//! - `scratch`: a temporary writable layer over a read-only disk.
 
+mod backup;
+pub(crate) mod browse;
 mod disk;
+mod hold;
+mod open;
+mod read_ahead;
+mod scratch;
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -11,26 +22,21 @@ use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
 use cli_web::Certificate;
-use client_admin::admin::SnapshotName;
-use client_engine::crypt::VolumeKey;
-use client_nbd::{Export, Listener};
-use client_session::api::{Client, Error};
-use proto_cluster::cluster::VolumeInfo;
+use client_nbd::{Disk, Listener};
 use tokio::sync::oneshot;
 
-use self::disk::{Served, Source};
-use crate::config::Cluster;
-use crate::failure::{ErrorKind, Failure, Outcome};
+use self::disk::Served;
+use self::open::SourceArgs;
+use self::scratch::Scratch;
+use crate::failure::{Failure, Outcome};
 use crate::image::Interrupts;
-use crate::keys::{self, LocalGateways, SecretArgs};
 use crate::render;
-use crate::volume::find;
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("address").required(true)))]
 pub(crate) struct ServeArgs {
     /// VOLUME@SNAPSHOT, which is served read-only while the volume stays in use, or a volume that
-    /// is not exported
+    /// is not exported; with --from, VOLUME@ID or VOLUME@latest
     name: String,
     /// Listen on this Unix socket, to which only this user may connect
     #[arg(long, value_name = "PATH", group = "address")]
@@ -49,100 +55,58 @@ pub(crate) struct ServeArgs {
     tls_client_ca: Option<PathBuf>,
     /// Report the blocks that differ from this other snapshot of the volume as the context
     /// qemu:dirty-bitmap:SNAPSHOT
-    #[arg(long, value_name = "SNAPSHOT")]
+    #[arg(long, value_name = "SNAPSHOT", conflicts_with = "from")]
     changes_since: Option<String>,
     /// Refuse writes to a volume
     #[arg(long)]
     read_only: bool,
+    /// Accept writes to a snapshot or a backup, and keep them in a temporary file until the server
+    /// stops
+    #[arg(long, conflicts_with_all = ["read_only", "changes_since"])]
+    scratch: bool,
     /// Disable busy polling: less CPU time under light load, but higher latency
     #[arg(long, env = "MD99_NO_BUSY_POLL", value_parser = clap::builder::BoolishValueParser::new())]
     no_busy_poll: bool,
     #[command(flatten)]
-    secret: SecretArgs,
-}
-
-/// What the arguments name.
-#[derive(Debug, PartialEq, Eq)]
-struct Subject {
-    volume: String,
-    snapshot: Option<String>,
-    /// The snapshot to compare with.
-    old: Option<String>,
-}
-
-impl Subject {
-    fn parse(name: &str, changes_since: Option<&str>) -> Outcome<Self> {
-        if !name.contains('@') {
-            if changes_since.is_some() {
-                return Err(Failure::usage(format!(
-                    "--changes-since compares two snapshots, and {name} is a volume"
-                ))
-                .next(format!(
-                    "take a snapshot with `cluster create-snapshot {name}`, and serve that"
-                )));
-            }
-            return Ok(Self {
-                volume: name.into(),
-                snapshot: None,
-                old: None,
-            });
-        }
-        let new: SnapshotName = name.parse().map_err(Failure::usage)?;
-        let old = changes_since.map(|old| {
-            if old.contains('@') {
-                old.to_owned()
-            } else {
-                format!("{}@{old}", new.volume)
-            }
-        });
-        let old = old
-            .map(|old| old.parse::<SnapshotName>())
-            .transpose()
-            .map_err(Failure::usage)?;
-        if let Some(old) = old.as_ref().filter(|old| old.volume != new.volume) {
-            return Err(
-                Failure::usage(format!("{old} and {new} belong to different volumes"))
-                    .next("name two snapshots of one volume"),
-            );
-        }
-        Ok(Self {
-            volume: new.volume,
-            snapshot: Some(new.name),
-            old: old.map(|old| old.name),
-        })
-    }
+    source: SourceArgs,
 }
 
 pub(crate) async fn run(config: Option<&Path>, args: ServeArgs) -> Outcome {
     if args.no_busy_poll {
         proto_frame::runtime::busy_poll::forbid();
     }
-    let subject = Subject::parse(&args.name, args.changes_since.as_deref())?;
-    let cluster = Cluster::find(config)?;
+    let origin = args
+        .source
+        .origin(config, &args.name, args.changes_since.as_deref())?;
+    if args.scratch {
+        origin.refuse_volume("--scratch")?;
+    }
     // A bad address must not disturb the volume. Early clients wait in the socket's backlog.
     let (listener, uri) = listen(&args).await?;
-    let source = Box::pin(open(&cluster, &subject, &args.secret)).await?;
-    let is_read_only = args.read_only || subject.snapshot.is_some();
-    let export = Export {
-        name: args.name.clone(),
-        size_bytes: source.size(),
-        is_read_only,
-        dirty_bitmap: subject.old,
-    };
-    let (served, mut ended) = Served::new(export, source);
-    let mut interrupts = Interrupts::catch()?;
-    render::line(uri);
-    let access = if is_read_only {
+    let opened = Box::pin(args.source.open(&origin)).await?;
+    let mut export = opened.source.export(&args.name);
+    export.is_read_only |= args.read_only;
+    export.dirty_bitmap = origin.changes_since();
+    let access = if args.scratch {
+        "with temporary writes"
+    } else if export.is_read_only {
         "read-only"
     } else {
         "read-write"
     };
+    let (served, mut ended) = Served::new(export, opened.source);
+    let mut disk: Arc<dyn Disk> = served.clone();
+    if args.scratch {
+        disk = Arc::new(Scratch::over(disk)?);
+    }
+    let mut interrupts = Interrupts::catch()?;
+    served.hold().await;
+    render::line(uri);
     render::aside(format!(
         "serving {} {access} until you press Ctrl-C",
-        args.name
+        opened.name
     ));
     let (stop, stopped) = oneshot::channel::<()>();
-    let disk = served.clone();
     let mut serving = pin!(served.beside_volume(async move {
         tokio::select! {
             never = listener.serve(disk) => match never {},
@@ -203,82 +167,4 @@ fn unix_uri(path: &Path) -> String {
         }
     }
     uri
-}
-
-/// Refuses what it can before it asks for a passphrase.
-async fn open(cluster: &Cluster, subject: &Subject, secret: &SecretArgs) -> Outcome<Source> {
-    let name = &subject.volume;
-    let status = cluster.status(false).await?;
-    let volume = find(&status, name)?;
-    LocalGateways::find(cluster, name)
-        .await
-        .check_record(volume)?;
-    let client = Client::from_config_file(&cluster.path).await?;
-    if let Some(snapshot) = &subject.snapshot {
-        let mut handle = client.open_snapshot_raw(name, snapshot).await?;
-        let changes = subject
-            .old
-            .as_ref()
-            .map(|old| handle.changes_since(old))
-            .transpose()?;
-        if let Some(key) = key(volume, secret).await? {
-            handle = client.open_snapshot(name, snapshot, Some(key)).await?;
-        }
-        return Ok(Source::Snapshot { handle, changes });
-    }
-    if let Some(gateway) = volume.export.clone() {
-        let error = Error::InUse {
-            volume: name.clone(),
-            gateway,
-            exported: true,
-        };
-        return Err(
-            Failure::from(error).next("unexport it, or serve a snapshot of it as VOLUME@SNAPSHOT")
-        );
-    }
-    if volume.is_incomplete() {
-        return Err(Failure::new(format!("volume {name} holds an unfinished import"))
-            .of_kind(ErrorKind::WrongState)
-            .next("let an import finish first, or copy the volume as it is with `cluster export-image --force`"));
-    }
-    Ok(Source::Volume(match key(volume, secret).await? {
-        Some(key) => client.open_with_key(name, key).await?,
-        None => client.open(name).await?,
-    }))
-}
-
-/// A secret for a plain volume is refused, because its user expects the data to be encrypted.
-async fn key(volume: &VolumeInfo, secret: &SecretArgs) -> Outcome<Option<Arc<VolumeKey>>> {
-    if !volume.options.encryption.is_encrypted() && !secret.is_given() {
-        return Ok(None);
-    }
-    Ok(Some(
-        keys::open(&volume.name, &volume.options.encryption, secret)
-            .await?
-            .key,
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn changes_are_listed_only_between_snapshots_of_one_volume() {
-        let expected = Subject {
-            volume: "db".into(),
-            snapshot: Some("b".into()),
-            old: Some("a".into()),
-        };
-        for old in ["a", "db@a"] {
-            assert_eq!(Subject::parse("db@b", Some(old)).unwrap(), expected);
-        }
-        for (name, old) in [("db", "a"), ("db@b", "web@a"), ("db@b", ""), ("db@", "a")] {
-            assert_eq!(
-                Subject::parse(name, Some(old)).unwrap_err().status(),
-                2,
-                "{name}, {old}"
-            );
-        }
-    }
 }
