@@ -4,7 +4,7 @@
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
 LONG_TESTS=(release deployment upgrade arm64 rolling-upgrade released-examples api aws lvm disks healing snapshots multipath
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
-    kubernetes-members network chaos soak simulation backup-seeds model hostile shipped-binary)
+    kubernetes-members network chaos soak simulation backup-seeds browse model hostile shipped-binary)
 # The releases from which a rolling upgrade must work.
 OLD_RELEASES=(a64ec05 455397e 7c33771 a50358f)
 # One line for each run of a test: its name, result, commit and seconds, separated by tabs.
@@ -145,6 +145,12 @@ long_test() {
         simulation)
             step "clippy with the planted faults" cargo clippy --profile suite -p sim --features mutants --all-targets -- -D warnings
             step "$1" cargo run --release --locked --quiet -p sim -- --seeds 3000
+            ;;
+        browse)
+            provide guestmount:guestmount guestfish:guestfish pgrep:procps
+            # libguestfs boots an installed kernel, which a container lacks.
+            compgen -G '/boot/vmlinuz-*' >/dev/null || install "linux-image-cloud-$(dpkg --print-architecture)" || true
+            can "$1" root loop guestmount guestfish lvs mkfs.xfs pgrep qemu-iscsi jq && step "$1" with_program tests/browse
             ;;
         backup-seeds) step "$1" backup_seeds ;;
         model) step "$1" tool model --mutants ;;

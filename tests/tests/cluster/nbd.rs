@@ -5,7 +5,7 @@ use crate::manual::marked_blocks;
 use crate::support::*;
 
 /// `serve ARGS...` starts a server, and sets `uri` and `server`. `ends STATUS` waits for its exit.
-const SERVERS: &str = r#"
+pub const SERVERS: &str = r#"
     trap 'kill -KILL $(jobs -p) 2>/dev/null || true' EXIT
     serve() {
         rm -f ready; mkfifo ready

@@ -1,6 +1,7 @@
 //! Backups as users meet them. The crate `client_backup` tests the format, the stores and the races
 //! between jobs.
 
+mod browse;
 mod disaster;
 mod identity;
 mod live_restore;
