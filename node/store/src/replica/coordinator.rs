@@ -350,6 +350,7 @@ impl ReplicaCore {
             self.mark_count.advance(
                 self.now,
                 self.is_ending,
+                &self.history,
                 &mut self.superblock,
                 &mut self.dirty,
             );

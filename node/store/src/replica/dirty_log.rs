@@ -37,6 +37,8 @@ pub(super) struct DirtyLog {
     regions: Regions,
     queued: Queued,
     running: Option<Pass>,
+    /// The pages of the dirty bitmap that have gained durable bits since they were last rewritten.
+    marked_pages: BTreeSet<u64>,
     /// End blocks of recent writes, as a ring whose oldest entry is at `next_stream`.
     streams: [u64; STREAMS],
     next_stream: usize,
@@ -194,6 +196,7 @@ impl DirtyLog {
             regions,
             queued: Queued::default(),
             running: None,
+            marked_pages: BTreeSet::new(),
             streams: [u64::MAX; STREAMS],
             next_stream: 0,
             has_stopped: false,
@@ -226,6 +229,11 @@ impl DirtyLog {
 
     pub(super) fn durable_marks(&self) -> u64 {
         self.regions.durable.ones()
+    }
+
+    /// Queues the pages that have gained bits again, in case the disk has lost their write (W7).
+    pub(super) fn rewrite_marked_pages(&mut self) {
+        self.queued.dirty_pages.append(&mut self.marked_pages);
     }
 
     pub(super) fn is_durable(&self, region: u64) -> bool {
@@ -735,12 +743,16 @@ impl DirtyLog {
             };
         }
         for (page, words) in &pass.dirty {
+            let marks_before = self.durable_marks();
             // A region whose bit was cleared during the pass, and not set again, stays clear.
             self.regions.durable.add_common(
                 *page as usize * BITMAP_WORDS,
                 words,
                 &self.regions.dirty,
             );
+            if self.durable_marks() > marks_before {
+                self.marked_pages.insert(*page);
+            }
         }
         let initialised = std::mem::take(&mut pass.init);
         for page in &initialised {

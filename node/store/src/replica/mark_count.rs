@@ -3,8 +3,13 @@
 //!
 //! The count runs from a stored in-sync set to the next clear, and so for as long as a replica is
 //! away. That first clear only announces regions (R6), so the count is gone before any bit is.
+//!
+//! The count leaves out the bits that folds clear by themselves (S9). Such bits, and bits that are
+//! newer than the count, could make up for a lost one. Each page that has gained bits is therefore
+//! written once more with the count, which repairs a single lost write.
 
 use super::dirty_log::{DirtyLog, Waiter};
+use super::history::History;
 use super::superblock::Superblock;
 
 /// A higher count is stored after this time, so that many bits share the superblock's syncs.
@@ -27,24 +32,29 @@ impl MarkCount {
         superblock.min_dirty = 0;
     }
 
-    /// A replica with a history keeps no count, because its folds clear bits by themselves (S9).
     pub(super) fn advance(
         &mut self,
         now: u64,
         is_stopping: bool,
+        history: &History,
         superblock: &mut Superblock,
         dirty: &mut DirtyLog,
     ) {
-        if superblock.history.is_some() {
-            return self.stop(superblock);
+        if !self.is_running || superblock.torn.is_none() {
+            return;
         }
-        let count = dirty.durable_marks();
-        if !self.is_running || superblock.torn.is_none() || count <= superblock.min_dirty {
+        let of_folds = history
+            .sweep
+            .regions_to_clear()
+            .filter(|region| dirty.is_durable(*region));
+        let count = dirty.durable_marks() - of_folds.count() as u64;
+        if count <= superblock.min_dirty {
             return;
         }
         if is_stopping || now >= *self.grown_ms.get_or_insert(now) + STORE_AFTER_MS {
             self.grown_ms = None;
             superblock.min_dirty = count;
+            dirty.rewrite_marked_pages();
             dirty.store_superblock(Waiter::Background);
         }
     }

@@ -202,6 +202,14 @@ impl Sweep {
             .is_some()
     }
 
+    /// The regions whose dirty bits the running folds may clear.
+    pub fn regions_to_clear(&self) -> impl Iterator<Item = u64> {
+        self.folding
+            .iter()
+            .filter(|(_, fold)| fold.clears)
+            .map(|(region, _)| *region)
+    }
+
     /// The folds must leave their regions dirty.
     pub fn keep_dirty(&mut self) {
         for fold in self.folding.values_mut() {

@@ -1,0 +1,133 @@
+//! Lost writes of metadata (W7) and the recent blocks (W12) in a replica with a history.
+
+use super::*;
+use crate::replica::layout::Layout;
+
+const ALL_REGIONS: u8 = 0b111_1111;
+
+impl Volume {
+    fn in_layout_7() -> Self {
+        let mut volume = Self::new(Catalogue::default());
+        volume.rig.convert();
+        volume
+    }
+
+    /// The gateway stores an in-sync set, as it does when another replica has left.
+    fn store_set(&mut self) {
+        self.rig.done(Request::StoreSet {
+            set: Default::default(),
+            accounted: true,
+        });
+    }
+
+    fn pass_seconds(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.tick(1_000);
+            self.rig.run();
+        }
+    }
+
+    fn lose_power(&mut self) {
+        self.rig.power_cut(&mut Rng::with_seed(0));
+        self.attach();
+    }
+
+    fn durable_bitmap(&mut self) -> &mut [u8] {
+        &mut self.rig.meta.durable[Layout::new(BLOCKS).dirty(0) as usize..][..B]
+    }
+}
+
+/// Returns the dirty regions after the disk has gone back to its old bitmap, so long after a write.
+fn dirty_after_losing_the_bitmap(mut volume: Volume, after_seconds: u64) -> u8 {
+    volume.store_set();
+    let old = volume.durable_bitmap().to_vec();
+    volume.done(write(5, 1, 1));
+    volume.pass_seconds(after_seconds);
+    volume.durable_bitmap().copy_from_slice(&old);
+    volume.pass_seconds(5);
+    volume.lose_power();
+    volume.rig.regions().0
+}
+
+#[test]
+fn a_lost_write_of_the_dirty_bitmap_is_repeated_or_noticed() {
+    for (after_seconds, dirty) in [(0, 0b1), (5, ALL_REGIONS)] {
+        let mut volume = Volume::in_layout_7();
+        volume.snapshot();
+        assert_eq!(dirty_after_losing_the_bitmap(volume, after_seconds), dirty);
+        let mut clone = Volume::clone_of_origin();
+        clone.rig.convert();
+        assert_eq!(dirty_after_losing_the_bitmap(clone, after_seconds), dirty);
+    }
+}
+
+#[test]
+fn the_bit_of_a_slow_fold_does_not_count_as_lost() {
+    let mut volume = Volume::in_layout_7();
+    let snapshot = volume.snapshot();
+    volume.done(write(300, 1, 1));
+    volume.flush();
+    volume.rig.clean(1, &[(1, volume.flushes)]);
+    volume.store_set();
+    volume.catalogue.delete(snapshot);
+    volume.rig.send(Request::StoreCatalogue {
+        catalogue: volume.catalogue.clone().into(),
+        watermark: None,
+    });
+    for _ in 0..8 {
+        volume.tick(1_000);
+        volume.rig.run_only(|io| {
+            !matches!(
+                io,
+                DiskIo::Write {
+                    file: FileKind::Data,
+                    ..
+                }
+            )
+        });
+    }
+    assert!(volume.rig.core.is_dirty(1));
+    volume.settle();
+    volume.lose_power();
+    assert_eq!(volume.rig.regions().0, 0);
+}
+
+/// The block layer may merge the writes of both roots, so they are also lost together.
+#[test]
+fn no_lost_write_of_the_area_or_the_catalogue_uncovers_an_older_version() {
+    let rewritten = |file| {
+        let mut volume = Volume::in_layout_7();
+        volume.snapshot();
+        volume.done(write(5, 1, 1));
+        volume.settle();
+        let mut old = volume.rig.file(file).durable.clone();
+        volume.snapshot();
+        volume.done(write(5, 1, 2));
+        volume.flush();
+        volume.settle();
+        old.resize(volume.rig.file(file).durable.len(), 0);
+        (volume, old)
+    };
+    for file in [FileKind::Area, FileKind::Catalogue] {
+        let (mut volume, old) = rewritten(file);
+        let new = &volume.rig.file(file).durable;
+        let pages = (0..old.len()).step_by(B).map(|at| at..at + B);
+        let changed: Vec<_> = pages
+            .filter(|page| old[page.clone()] != new[page.clone()])
+            .collect();
+        assert!(changed.len() >= 2);
+        let both_roots = 0..2 * B;
+        for lost in changed.into_iter().chain([both_roots]) {
+            let (mut volume, old) = rewritten(file);
+            let bytes = &mut volume.rig.file(file).durable[lost.clone()];
+            let expected = if *bytes == pattern(5, 1, 2) {
+                Err(Code::Checksum)
+            } else {
+                Ok(pattern(5, 1, 2))
+            };
+            bytes.copy_from_slice(&old[lost.clone()]);
+            volume.lose_power();
+            assert!(volume.read(5, 1) == expected, "{file:?} {lost:?}");
+        }
+    }
+}
