@@ -422,7 +422,7 @@ impl Mirror {
         if self.dirty.needs_advance(step.now) {
             self.advance_dirty(step);
         }
-        if self.dirty.cuts.needs_advance() && !self.layers.may_fold() {
+        if self.dirty.cuts.needs_advance() && !self.layers.has_frozen_layers() {
             self.advance_cuts(step);
         }
         !self.needs_another_pass(step)
@@ -601,14 +601,14 @@ impl Mirror {
     }
 
     /// A round of cuts ends whenever the replicas may differ, and pauses during repairs (W11).
-    /// Replicas with a history keep no recent blocks.
+    /// A replica with a snapshot area keeps no recent blocks, and ignores cuts until it has folded it.
     fn advance_cuts(&mut self, step: &mut Step) {
         let are_equal = self.phase.is_serving()
             && self.set.live_members(&self.replicas) == self.replicas.all()
             && !self.set.is_changing()
             && !self.replicas.has_faults()
             && self.reconciler.is_idle();
-        if !are_equal || self.layers.may_fold() {
+        if !are_equal || self.layers.has_frozen_layers() {
             self.dirty.cuts.interrupt();
         } else if self.equaliser.is_between_runs() {
             self.dirty.cuts.advance(

@@ -100,10 +100,9 @@ impl Layers {
         self.generation
     }
 
-    /// Whether a replica may be folding a deleted snapshot. Replicas do not report when they have
-    /// finished (S9).
-    pub fn may_fold(&self) -> bool {
-        self.catalogue.version > 0 || self.next.is_some()
+    /// Whether the replicas keep new writes in their snapshot areas.
+    pub fn has_frozen_layers(&self) -> bool {
+        self.catalogue.layers.len() > 1
     }
 
     /// Whether no catalogue waits and no change is being sealed.

@@ -14,9 +14,10 @@ use crate::replica::requests::{Op, OpState};
 
 impl ReplicaCore {
     /// Versions and folds change a replica without a record in its log, and a recreated replica
-    /// may lack any block.
+    /// may lack any block. A fold begins with a flush pass, which stores that the list is dropped, so
+    /// a list from before a snapshot cannot return once the area is gone.
     pub(super) fn may_keep_recent(&self) -> bool {
-        self.log.has_laps() && self.superblock.history.is_none() && !self.superblock.rebuilt
+        self.log.has_laps() && self.history.has_only_home() && !self.superblock.rebuilt
     }
 
     /// Lists the blocks that a request is about to change.

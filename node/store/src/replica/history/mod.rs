@@ -207,6 +207,11 @@ impl History {
         self.area.is_none() && self.is_flat()
     }
 
+    /// Whether the home holds every block of this replica, and takes every change.
+    pub(super) fn has_only_home(&self) -> bool {
+        self.area.is_none() && self.catalogue().layers.len() == 1
+    }
+
     pub(super) fn has_versions(&self, region: u64) -> bool {
         self.area
             .as_ref()

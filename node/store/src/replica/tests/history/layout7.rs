@@ -131,3 +131,42 @@ fn no_lost_write_of_the_area_or_the_catalogue_uncovers_an_older_version() {
         }
     }
 }
+
+#[test]
+fn recent_blocks_are_listed_again_once_the_last_snapshot_is_folded() {
+    let mut volume = Volume::in_layout_7();
+    volume.rig.cut(1);
+    let snapshot = volume.snapshot();
+    volume.done(write(5, 1, 1));
+    volume.rig.cut(2);
+    assert_eq!(volume.rig.recent().1, None);
+    volume.delete(snapshot);
+    volume.settle();
+    volume.lose_power();
+    assert_eq!(volume.rig.recent().1, None, "the first list lacks block 5");
+
+    volume.rig.cut(3);
+    volume.done(write(7, 1, 1));
+    volume.flush();
+    volume.lose_power();
+    assert_eq!(volume.rig.recent().1, Some([7].into()));
+}
+
+#[test]
+fn a_clone_lists_its_writes_zeroes_and_fills() {
+    let data = pattern(7, 1, 1);
+    let fill = Request::Fill {
+        block: BlockIndex(7),
+        sums: block_sums(&data),
+        data,
+    };
+    for change in [write(7, 1, 1), discard(7, 1), fill] {
+        let mut volume = Volume::clone_of_origin();
+        volume.rig.convert();
+        volume.rig.cut(1);
+        volume.done(change);
+        volume.flush();
+        volume.lose_power();
+        assert_eq!(volume.rig.recent().1, Some([7].into()));
+    }
+}
