@@ -152,6 +152,8 @@ mutants! {
     LapBypassed: "R10", "replica/log/laps", "a block changes in place while a lap or the checksum journal names it (W4)";
     TornBlockUnlisted: "R10", "replica/open", "the blocks of an unfinished intent are not listed as torn (W5)";
     LogGapIgnored: "R10", "replica/open", "a replica that has lost a durable record reports no loss (W6)";
+    AreaRecordsUnmarked: "R10", "replica/history/open", "opening sets no dirty bits for the records of the snapshot area's journal (W8)";
+    AreaRetiredUnmarked: "R10", "replica/history/checkpoint", "the snapshot area drops its journal before the deferred dirty bits are durable (W8)";
     RetiredUnmarked: "R10", "replica/log/laps", "a lap is retired before the dirty bits of its blocks are durable (W8)";
     DeferralForgotten: "R10", "replica/deferral", "a replica that lost power while it deferred dirty bits claims to know its losses (W9)";
     UnlistedLossServed: "R10", "mirror/take_over", "a take-over goes on without a member, and serves the extents that may lack a write (W9)";

@@ -378,6 +378,12 @@ pub fn plan(mutant: Mutant) -> Plan {
             plan(&[Medium, Register]).scattered(World::tear_large_overwrites)
         }
         Mutant::LogGapIgnored => plan(LOST).scattered(World::damage_a_durable_record),
+        Mutant::AreaRecordsUnmarked => {
+            layered(DIFFER).scattered(World::cut_power_after_a_journaled_version)
+        }
+        Mutant::AreaRetiredUnmarked => {
+            layered(DIFFER).scattered(World::cut_power_after_an_indexed_version)
+        }
         Mutant::RetiredUnmarked => {
             plan(DIFFER).scattered(World::retire_a_write_that_a_replica_has_missed)
         }

@@ -28,6 +28,7 @@ mod orders;
 mod outage;
 mod readers;
 mod restores;
+mod scattered;
 mod scenarios;
 mod space;
 mod teardown;

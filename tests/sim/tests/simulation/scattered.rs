@@ -10,6 +10,29 @@ fn check(story: fn(&mut World)) {
     }
 }
 
+fn check_with_snapshots(story: fn(&mut World)) {
+    for seed in 1..=3 {
+        let setup = Setup {
+            stripes: 1,
+            ..Setup::for_snapshots(seed)
+        };
+        let outcome = run_scenario(setup.with_scattered_writes(), story)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        assert_eq!(outcome.counters.medium, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_version_with_a_deferred_bit_reaches_the_replica_that_missed_it() {
+    check_with_snapshots(World::cut_power_after_a_journaled_version);
+    check_with_snapshots(World::cut_power_after_an_indexed_version);
+}
+
+#[test]
+fn the_recent_blocks_cover_every_difference_in_a_clone() {
+    check_with_snapshots(World::cut_power_between_the_cuts_of_a_clone);
+}
+
 #[test]
 fn journaled_checksums_survive_a_power_cut() {
     check(World::cut_power_after_a_retired_lap);

@@ -96,7 +96,10 @@ impl Checkpoint {
 
     /// If it has just begun and `must_wait`, its roots wait for one more [`Self::on_done`].
     pub fn hold_if_new(&mut self, must_wait: impl FnOnce() -> bool) {
-        if std::mem::take(&mut self.is_new) && must_wait() {
+        if std::mem::take(&mut self.is_new)
+            && !mutant::is(Mutant::AreaRetiredUnmarked)
+            && must_wait()
+        {
             self.ios += 1;
         }
     }

@@ -343,7 +343,9 @@ impl Loader {
             .records
             .iter()
             .map(|record| u64::from(record.version.block));
-        self.loaded.journaled = blocks.map(|block| block / REGION_BLOCKS).collect();
+        if !mutant::is(Mutant::AreaRecordsUnmarked) {
+            self.loaded.journaled = blocks.map(|block| block / REGION_BLOCKS).collect();
+        }
         let behind_gap = pages
             .values()
             .flat_map(|page| &page.records)
