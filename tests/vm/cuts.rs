@@ -3,13 +3,16 @@
 //! A cut comes at a random moment under load, either while the cluster is in sync or while the
 //! previous victims recover. The load must continue as long as one node survives. No acknowledged
 //! write may be lost, except that unflushed writes may be lost when all nodes and the gateway die
-//! together. After each cut, all replicas must resync and the whole volume is read back. At the end
+//! together. After each cut, all replicas must resync and the written data is read back. At the end
 //! the replicas are compared block by block.
 //!
 //! Every node has old [`Damage`] in regions that are dirty at the cut. The victims boot in a random
 //! order with random delays. After every other cut of all nodes, the first node runs alone until
 //! the gateway has opened the mirrors on it.
+//!
+//! Every other cut comes during a [`Burst`] of scattered writes instead of the mixed load.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,8 +23,10 @@ use tokio::time::Instant;
 
 use super::Args;
 use super::damage::{self, Damage};
+use super::log_state::{LogPages, LogState};
 use super::machine::HOST;
-use super::setup::{LOGS, NODES, POLL_INTERVAL, Setup, TIMEOUT, VOLUME};
+use super::scatter::Burst;
+use super::setup::{LOGS, NODES, POLL_INTERVAL, STRIPES, Setup, TIMEOUT, VOLUME};
 
 /// Requests in flight.
 const DEPTH: usize = 6;
@@ -36,6 +41,10 @@ const BOOT_DELAY_MS: u64 = 3_000;
 /// The longest time for which a node runs alone. The mirrors do not open on a node that was out of
 /// sync.
 const ALONE: Duration = Duration::from_secs(60);
+/// The longest wait for a burst to reach every [`LogState`]. A slow host may not reach the journal.
+const BURST: Duration = Duration::from_secs(6);
+/// A run of this many cuts fails unless they have met every [`LogState`].
+const THOROUGH_CUTS: usize = 10;
 
 /// How many nodes a cut takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +100,11 @@ struct Run {
     setup: Setup,
     load: Load,
     damage: Damage,
+    burst: Option<Burst>,
+    /// By machine.
+    log_pages: Vec<LogPages>,
+    /// What each cut has left on its victims' disks.
+    log_states: Vec<BTreeSet<LogState>>,
     rng: Rng,
     mode: Mode,
     /// The number of nodes for each of the next cuts.
@@ -142,6 +156,9 @@ pub async fn run(dir: &Path, args: &Args) -> Result<()> {
         setup,
         load,
         damage,
+        burst: None,
+        log_pages: Vec::new(),
+        log_states: Vec::new(),
         rng,
         mode,
         next,
@@ -164,6 +181,7 @@ pub async fn run(dir: &Path, args: &Args) -> Result<()> {
         setup,
         damage,
         done,
+        log_states,
         ..
     } = run;
     load.stop().await?;
@@ -183,6 +201,18 @@ pub async fn run(dir: &Path, args: &Args) -> Result<()> {
         "{} blocks were damaged on one node each, and none was served or lost",
         damage.count()
     );
+    for state in LogState::ALL {
+        let cuts = log_states
+            .iter()
+            .filter(|left| left.contains(&state))
+            .count();
+        println!("{cuts} cuts left {}", state.words());
+        ensure!(
+            cuts > 0 || args.cuts < THOROUGH_CUTS,
+            "no cut left {}",
+            state.words()
+        );
+    }
     println!(
         "verdict: {done} cuts, every byte was right ({:.0} s)",
         began.elapsed().as_secs_f64()
@@ -194,11 +224,19 @@ impl Run {
     async fn cuts(&mut self, cuts: usize) -> Result<()> {
         self.in_sync().await?;
         self.damage.locate(&self.setup.machines)?;
-        for _ in 0..cuts {
+        for machine in &self.setup.machines {
+            self.log_pages.push(LogPages::locate(machine)?);
+        }
+        for round in 0..cuts {
             self.damage.inflict()?;
             let mut victims = self.choose();
-            let mut from = self.prepare().await?;
+            let mut from = if round.is_multiple_of(2) {
+                self.scatter(&victims).await?
+            } else {
+                self.prepare().await?
+            };
             while !self.setup.in_sync_without(&victims.machines).await {
+                self.stop_burst();
                 from = self.prepare().await?;
             }
             loop {
@@ -266,6 +304,32 @@ impl Run {
         Ok("in sync, after a pause")
     }
 
+    /// Runs a burst until the first victim's disk shows every [`LogState`]. The mixed load pauses,
+    /// because its large writes and discards empty the checksum journal.
+    async fn scatter(&mut self, victims: &Victims) -> Result<&'static str> {
+        self.load.set_active(0);
+        self.in_sync().await?;
+        let mirror = self.rng.below(STRIPES as u64) as usize;
+        self.burst = Some(Burst::start(&self.load, mirror));
+        let pages = &self.log_pages[victims.machines[0]];
+        let until = Instant::now() + BURST;
+        while pages.states()?.len() < LogState::ALL.len() && Instant::now() < until {
+            self.load.flush().await?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.damage.dirty_regions().await?;
+        self.pass(300).await?;
+        Ok("in sync, under scattered writes")
+    }
+
+    /// Returns to the mixed load.
+    fn stop_burst(&self) {
+        if let Some(burst) = &self.burst {
+            burst.stop();
+            self.load.set_active(DEPTH);
+        }
+    }
+
     /// Lets the load run for a random time below `most` milliseconds.
     async fn pass(&mut self, most: u64) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(self.rng.below(most))).await;
@@ -312,9 +376,13 @@ impl Run {
         if victims.gateway {
             self.setup.gateway.kill()?;
         }
+        self.stop_burst();
+        let mut left = BTreeSet::new();
         for machine in &victims.machines {
             self.setup.machines[*machine].collect()?;
+            left.extend(self.log_pages[*machine].states()?);
         }
+        self.log_states.push(left);
         self.damage.watch();
         self.done += 1;
         println!(
@@ -428,6 +496,9 @@ impl Run {
         let synced = began.elapsed();
         let read_back = self.load.read_back(Some(damage::START)).await;
         read_back.map_err(|error| anyhow!(error).context("reading everything back"))?;
+        if let Some(burst) = self.burst.take() {
+            burst.read_back(&self.load).await?;
+        }
         self.damage.check().await?;
         self.check()?;
         let answered = self.load.commands();

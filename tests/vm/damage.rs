@@ -1,6 +1,6 @@
 //! Old damage: flushed blocks that are changed in the disk images, behind the nodes' backs.
 //!
-//! The blocks are in the volume's last MiB, which the load leaves alone. That MiB shares its
+//! The blocks are in the dense part's last MiB, which the load leaves alone. That MiB shares its
 //! regions with the load's last writes. Each block can be damaged on one node only, so two good
 //! copies always remain.
 
@@ -16,19 +16,16 @@ use bytes::Bytes;
 use cli::load::{Initiator, LoadSpec, Request, Rng};
 use cli::verify::Difference;
 use client::block::SECTOR;
-use rustix::fs::{SeekFrom, seek};
-use rustix::io::Errno;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::machine::Machine;
-use super::setup::{CHUNK_BYTES, NODES, POLL_INTERVAL, STRIPES, TIMEOUT, VOLUME_BYTES};
+use super::machine::{BLOCK_BYTES, Machine, scan};
+use super::setup::{CHUNK_BYTES, DENSE_BYTES, NODES, POLL_INTERVAL, STRIPES, TIMEOUT};
 
 const INITIATOR: &str = "iqn.2026-11.io.md99:old-damage";
-const BLOCK_BYTES: usize = 4096;
 const BLOCKS: usize = 256;
-/// The offset of the first block in the volume. The load writes only below it.
-pub const START: u64 = VOLUME_BYTES - (BLOCKS * BLOCK_BYTES) as u64;
+/// The offset of the first block in the volume. The mixed load writes only below it.
+pub const START: u64 = DENSE_BYTES - (BLOCKS * BLOCK_BYTES) as u64;
 /// The first block of each chunk is never damaged, because rewriting it makes the region dirty.
 const CHUNK_BLOCKS: usize = CHUNK_BYTES as usize / BLOCK_BYTES;
 /// Blocks that are chosen on each node before each cut.
@@ -85,7 +82,7 @@ impl Damage {
         for (index, machine) in machines.iter().enumerate() {
             let mut found = Vec::new();
             for image in machine.images() {
-                found.extend(scan(image)?);
+                found.extend(intact_blocks(image)?);
             }
             let blocks: BTreeSet<usize> = found.iter().map(|location| location.block).collect();
             ensure!(
@@ -249,19 +246,9 @@ async fn watch(initiator: Arc<Initiator>, blocks: Vec<usize>) -> Result<()> {
     Ok(())
 }
 
-/// The intact blocks in a sparse image. The guests' file systems and LVM keep blocks aligned.
-fn scan(image: PathBuf) -> Result<Vec<Location>> {
-    let file = File::open(&image)?;
-    let size = file.metadata()?.len();
+fn intact_blocks(image: PathBuf) -> Result<Vec<Location>> {
     let mut found = Vec::new();
-    let mut data = vec![0; BLOCK_BYTES];
-    let mut offset = 0;
-    while offset < size {
-        offset = match seek(&file, SeekFrom::Data(offset)) {
-            Err(Errno::NXIO) => break,
-            next => next? / BLOCK_BYTES as u64 * BLOCK_BYTES as u64,
-        };
-        file.read_exact_at(&mut data, offset)?;
+    scan(&image, |offset, data| {
         let block = usize::from(data[MAGIC.len()]);
         if data.starts_with(MAGIC) && data == contents(block) {
             found.push(Location {
@@ -270,7 +257,6 @@ fn scan(image: PathBuf) -> Result<Vec<Location>> {
                 offset,
             });
         }
-        offset += BLOCK_BYTES as u64;
-    }
+    })?;
     Ok(found)
 }

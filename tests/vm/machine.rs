@@ -8,22 +8,28 @@
 //! its machine, like a switch port, so packets to a dead machine are dropped silently.
 
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 
+pub const BLOCK_BYTES: usize = 4096;
 /// The host's address.
 pub const HOST: &str = "10.99.0.1";
 /// Memory of a machine in MiB. The initramfs may fill only half of what is free, and has about 120
 /// with an unoptimised program.
 const MEMORY: u32 = 512;
-/// Size of a machine's disk in bytes; xfs needs at least 300 MiB.
-const DISK: u64 = 1 << 30;
+/// Size of a machine's disk in bytes. It has room for a full replica of each mirror.
+const DISK: u64 = 2 << 30;
 /// Memory in MiB of a machine that also runs the LVM tools.
 const LVM_MEMORY: u32 = 512;
 /// Size of each of the two physical volumes.
-const LVM_DISK_BYTES: usize = 128 << 20;
+const LVM_DISK_BYTES: u64 = 768 << 20;
+/// The start of a physical volume that holds old data. The rest of its image is sparse.
+const OLD_DATA_BYTES: usize = 128 << 20;
 
 /// Runs a command that must succeed and returns its standard output.
 pub fn run(program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -> Result<String> {
@@ -185,12 +191,16 @@ impl Machine {
             .collect()
     }
 
-    /// The images of the thick and the thin physical volume. A new image is full of old data, which
+    /// The images of the thick and the thin physical volume. A new image begins with old data, which
     /// must never show.
     fn physical_volumes(&self) -> Result<[PathBuf; 2]> {
         let images = self.physical_volume_paths();
         for image in images.iter().filter(|image| !image.exists()) {
-            std::fs::write(image, vec![0x5a; LVM_DISK_BYTES])?;
+            std::fs::write(image, vec![0x5a; OLD_DATA_BYTES])?;
+            File::options()
+                .write(true)
+                .open(image)?
+                .set_len(LVM_DISK_BYTES)?;
         }
         Ok(images)
     }
@@ -332,6 +342,25 @@ impl Machine {
         );
         Ok(())
     }
+}
+
+/// Visits the blocks of a sparse image, with their offsets. The guests' file systems and LVM keep
+/// blocks aligned.
+pub fn scan(image: &Path, mut visit: impl FnMut(u64, &[u8])) -> Result<()> {
+    let file = File::open(image)?;
+    let size = file.metadata()?.len();
+    let mut data = vec![0; BLOCK_BYTES];
+    let mut offset = 0;
+    while offset < size {
+        offset = match seek(&file, SeekFrom::Data(offset)) {
+            Err(Errno::NXIO) => break,
+            next => next? / BLOCK_BYTES as u64 * BLOCK_BYTES as u64,
+        };
+        file.read_exact_at(&mut data, offset)?;
+        visit(offset, &data);
+        offset += BLOCK_BYTES as u64;
+    }
+    Ok(())
 }
 
 /// Whether a child has exited. It is not reaped.

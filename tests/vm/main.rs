@@ -8,11 +8,14 @@
 //! guest's writeback, so half of all boots disable background writeback.
 //!
 //! [`machine`] has the virtual machines and their network, [`setup`] the cluster, and [`cuts`] the
-//! faults and checks. [`damage`] corrupts flushed blocks before each cut.
+//! faults and checks. [`damage`] corrupts flushed blocks before each cut. [`scatter`] drives the
+//! write log into the states that [`log_state`] finds on the disks.
 
 mod cuts;
 mod damage;
+mod log_state;
 mod machine;
+mod scatter;
 mod setup;
 
 use std::os::unix::process::CommandExt;

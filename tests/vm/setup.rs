@@ -21,8 +21,10 @@ use super::machine::{FileSystem, HOST, Image, Machine, Pools, has_ended, have, n
 pub const NODES: u32 = 3;
 /// The name of the test volume.
 pub const VOLUME: &str = "tank";
-/// Small enough to be read back in full after every cut.
-pub const VOLUME_BYTES: u64 = 32 << 20;
+/// Each mirror has enough map pages for the checksum journal (W10). Most of it stays unallocated.
+pub const VOLUME_BYTES: u64 = 896 << 20;
+/// The start of the volume, which is written densely and read back in full after every cut.
+pub const DENSE_BYTES: u64 = 32 << 20;
 pub const STRIPES: usize = 2;
 pub const CHUNK_BYTES: u64 = 256 << 10;
 /// The log files in the run's directory.

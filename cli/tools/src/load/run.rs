@@ -1,6 +1,7 @@
 //! Runs the load: workers share sessions and retry commands after a lost connection.
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -185,6 +186,8 @@ struct Shared {
     stop: AtomicBool,
 }
 
+type Command = Pin<Box<dyn Future<Output = Result<(), LoadError>> + Send>>;
+
 /// A running load.
 pub struct Load {
     shared: Arc<Shared>,
@@ -365,6 +368,26 @@ impl Load {
             write(shared, 0, writing, Durability::Cached).await?;
         }
         self.flush().await.map(drop)
+    }
+
+    /// Returns a function that makes one cached write. No other write of its sectors may be in
+    /// flight, so they must lie outside [`LoadSpec::area`].
+    #[doc(hidden)]
+    pub fn writer(&self) -> impl Fn(Sectors) -> Command + Send + use<> {
+        let shared = self.shared.clone();
+        move |range| {
+            let shared = shared.clone();
+            Box::pin(async move {
+                let writing = lock(&shared.history).begin_write(range);
+                write(&shared, 0, writing, Durability::Cached).await
+            })
+        }
+    }
+
+    /// Reads these sectors. [`Self::check`] reports wrong bytes.
+    #[doc(hidden)]
+    pub async fn read(&self, range: Sectors) -> Result<(), LoadError> {
+        read(&self.shared, 0, range).await
     }
 
     /// Flushes, and returns `false` after a failure that [`Self::let_flushes_fail`] allows.
