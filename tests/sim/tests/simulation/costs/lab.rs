@@ -10,6 +10,7 @@ use node::replica::{
     Config, ConnId, CopyToken, Create, DiskData, DiskIo, FileKind, FileLengths, Format, Input,
     OpId, Output, ReplicaCore, ReplicaIds,
 };
+use proto::catalogue::Catalogue;
 use proto::frame::{Reply, block_sum};
 use proto::id::*;
 use uuid::Uuid;
@@ -42,6 +43,8 @@ pub struct Lab {
     pub counts: Counts,
     /// The batches of requests that did not complete without a sync.
     pub awaited_syncs: u64,
+    /// What the next session starts with.
+    pub catalogue: Catalogue,
     config: MirrorConfig,
     mirror: Mirror,
     nodes: Vec<Node>,
@@ -126,6 +129,7 @@ impl Lab {
         let mut lab = Self {
             counts: Counts::default(),
             awaited_syncs: 0,
+            catalogue: Catalogue::default(),
             mirror: Mirror::new(0, config.clone()),
             config,
             nodes: (0..3).map(|slot| Node::new(slot, blocks)).collect(),
@@ -147,6 +151,7 @@ impl Lab {
     pub fn open_session(&mut self) {
         self.config.epoch = self.config.epoch.next();
         self.mirror = Mirror::new(self.now, self.config.clone());
+        self.mirror.start_with(self.catalogue.clone().into());
         for slot in 0..3 {
             self.link(slot);
         }

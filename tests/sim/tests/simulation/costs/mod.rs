@@ -4,6 +4,7 @@
 mod lab;
 
 use client::mirror::MirrorOp;
+use proto::catalogue::{Catalogue, Origin};
 use proto::id::BlockIndex;
 
 use self::lab::{Counts, Lab, PAGE};
@@ -132,6 +133,27 @@ fn a_resync_reads_little_more_than_the_missed_blocks() {
         measure(&mut lab, Lab::await_redundancy).data_blocks_read,
         1_447
     );
+}
+
+#[test]
+fn a_clone_compares_only_its_recent_blocks_too() {
+    const WRITES: u64 = 2_048;
+    const BLOCKS: u64 = 320 * MIB;
+    let mut lab = filled(BLOCKS);
+    lab.catalogue = Catalogue::of_clone(Origin {
+        volume: Default::default(),
+        layer: Default::default(),
+        size: BLOCKS * PAGE as u64,
+        flatten: false,
+    });
+    lab.open_session();
+    lab.await_redundancy();
+    scatter(&mut lab, WRITES, BLOCKS, 2);
+    lab.cut_power(&[0, 1, 2]);
+    lab.open_session();
+    let counts = measure(&mut lab, Lab::await_redundancy);
+    assert!(lab.are_equal((0..WRITES).map(|n| scattered(n, BLOCKS))));
+    assert_eq!(counts.data_blocks_read / MIB / 3, 60);
 }
 
 /// Every region is dirty, so comparing by region would read 1 GiB on each replica.
