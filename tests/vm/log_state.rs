@@ -7,12 +7,11 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use anyhow::Result;
+use node::replica::superblock::Superblock;
 
 use super::machine::{BLOCK_BYTES, Machine, scan};
 
 const SUPERBLOCK_MAGIC: &[u8] = b"md99repl";
-const FLAGS_OFFSET: usize = 12;
-const FLAG_DEFERRED: u32 = 16;
 const FORMAT_ID_OFFSET: usize = 216;
 const FLOOR_MAGIC: &[u8] = b"m9lf";
 const JOURNAL_PAGES_OFFSET: usize = 16;
@@ -81,8 +80,7 @@ impl LogPages {
             let mut bytes = vec![0; BLOCK_BYTES + RECENT_SLOT_BYTES];
             File::open(image)?.read_exact_at(&mut bytes, *offset)?;
             let (page, slot) = bytes.split_at(BLOCK_BYTES);
-            if page.starts_with(SUPERBLOCK_MAGIC) && u32_at(page, FLAGS_OFFSET) & FLAG_DEFERRED != 0
-            {
+            if Superblock::decode(page).is_ok_and(|superblock| superblock.defers_marks()) {
                 states.insert(LogState::DeferredBits);
             }
             if page.starts_with(FLOOR_MAGIC) && u32_at(page, JOURNAL_PAGES_OFFSET) > 0 {
