@@ -9,6 +9,7 @@
 //!   their peers.
 //! - [`lvm`]: logical volumes as storage for replicas.
 //! - [`pool`]: the names and sizes that the metadata and the storage must agree on.
+//! - [`container`]: keeps a storage pod's pools on its host, and short of the kubelet's threshold.
 //! - [`sandbox`]: recognises the temporary directories that systemd deletes when the node stops.
 //!
 //! To follow a write, read `data::channel`, `replica::coordinator::dispatch`, `replica::ops::write`
@@ -17,6 +18,7 @@
 //! Programs use this crate through `node`. Hidden items, and modules that `node` leaves out, are
 //! for `node_daemon`.
 
+pub mod container;
 pub mod data;
 pub mod lvm;
 mod released;

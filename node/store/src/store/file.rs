@@ -174,6 +174,9 @@ pub enum FileProblem {
         "{path} is in {tmp}, which is private to the node's unit: systemd deletes it when the node stops"
     )]
     PrivateTmp { path: PathBuf, tmp: &'static str },
+    #[doc(hidden)]
+    #[error("{path} is not mounted from the host, so its data would be lost with the pod")]
+    InContainer { path: PathBuf },
     #[error(
         "{path} has {found} bytes, but its replica needs {expected}: if it was shrunk by hand, extend it again, and the \
          lost part is resynchronised"
@@ -991,7 +994,7 @@ pub fn delete(dir: &Path, replica: ReplicaId) -> Result<bool, FileProblem> {
 pub struct Usage {
     /// The device number of the file system.
     pub device: u64,
-    /// Bytes available to an unprivileged user.
+    /// Bytes available to an unprivileged user, less a storage pod's reserve.
     pub free: u64,
     /// Bytes that the directory's replicas occupy.
     pub taken: u64,
@@ -1020,9 +1023,10 @@ pub fn usage(dir: &Path) -> io::Result<Usage> {
             _ => {}
         }
     }
+    let reserve = crate::container::reserve_bytes(dir, fs.f_blocks.saturating_mul(fs.f_frsize));
     Ok(Usage {
         device: std::fs::metadata(dir)?.dev(),
-        free: fs.f_bavail * fs.f_frsize,
+        free: (fs.f_bavail * fs.f_frsize).saturating_sub(reserve),
         taken,
     })
 }

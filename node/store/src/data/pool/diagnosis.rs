@@ -94,6 +94,10 @@ pub(super) fn examine(
             quoted(dir)
         );
         detail.add_note(Reason::new(PoolNoInodes, cause).with_next(next));
+    } else if free < crate::container::reserve_bytes(dir, size) {
+        let cause = "its file system has less free space than the chart's storage.reservedPercent, \
+                     so the kubelet may soon evict pods";
+        detail.add_note(Reason::new(PoolNearlyFull, cause).with_next(next));
     }
     detail
 }
@@ -140,6 +144,7 @@ pub fn describe(problem: &FileProblem) -> Reason {
         FileProblem::DanglingLink { path, .. } => as_it_is(PoolMissing)
             .with_next(format!("mount its disk, or correct the link that `ls -l {}` shows", quoted(path))),
         FileProblem::PrivateTmp { .. } => as_it_is(PoolUnusable).with_next("use a directory such as /srv/md99"),
+        FileProblem::InContainer { .. } => as_it_is(PoolUnusable).with_next("add it to the chart's storage.pools"),
         FileProblem::Locked { path } => {
             as_it_is(PoolLocked).with_next(format!("find it with `fuser -v {}`", quoted(path)))
         }

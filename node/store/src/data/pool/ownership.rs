@@ -70,7 +70,7 @@ pub fn replicas_in(dir: &Path) -> BTreeSet<ReplicaId> {
 /// exist.
 ///
 /// # Errors
-/// [`FileProblem::DanglingLink`] or [`FileProblem::PrivateTmp`].
+/// [`FileProblem::DanglingLink`], [`FileProblem::InContainer`] or [`FileProblem::PrivateTmp`].
 pub fn check_path(dir: &Path) -> Result<(), FileProblem> {
     // A trailing slash would make `read_link` follow the link.
     let plain: std::path::PathBuf = dir.components().collect();
@@ -84,6 +84,11 @@ pub fn check_path(dir: &Path) -> Result<(), FileProblem> {
                 target,
             });
         }
+    }
+    if crate::container::is_ephemeral(dir) {
+        return Err(FileProblem::InContainer {
+            path: dir.to_owned(),
+        });
     }
     private_tmp_of(dir).map_or(Ok(()), |tmp| {
         Err(FileProblem::PrivateTmp {
