@@ -86,6 +86,15 @@ enum Command {
     /// Create or join a cluster and run its daemons, in a storage pod of the Helm chart
     #[command(hide = true)]
     KubernetesStorage(Box<setup::kubernetes::StorageArgs>),
+    /// Create and update the storage pods, in a manager pod of the Helm chart
+    #[command(hide = true)]
+    KubernetesManager(Box<setup::kubernetes::manager::ManagerArgs>),
+    /// Exit 0 if the manager pod is ready
+    #[command(hide = true)]
+    KubernetesManagerProbe {
+        /// The manager's --ready-file
+        file: PathBuf,
+    },
     /// Create a cluster with this host as its first storage node, and print the commands that join
     /// others
     Init(Box<commands::init::InitArgs>),
@@ -246,8 +255,11 @@ pub fn main() -> ExitCode {
         }
     };
     let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
-    let is_verbose =
-        daemon || matches!(cli.command, Command::Csi(_) | Command::KubernetesStorage(_));
+    let is_verbose = daemon
+        || matches!(
+            cli.command,
+            Command::Csi(_) | Command::KubernetesStorage(_) | Command::KubernetesManager(_)
+        );
     let outcome = log::init(cli.log.as_deref(), cli.log_format, is_verbose).and_then(|()| {
         if matches!(cli.command, Command::Gateway(_)) {
             // Threads inherit the flag. The gateway reports a failure once it has accepted its
@@ -298,6 +310,10 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Csi(args) => Box::pin(commands::csi::run(*args)),
         Command::CsiProbe(args) => Box::pin(commands::csi::probe(args)),
         Command::KubernetesStorage(args) => Box::pin(setup::kubernetes::run(*args)),
+        Command::KubernetesManager(args) => Box::pin(setup::kubernetes::manager::run(*args)),
+        Command::KubernetesManagerProbe { file } => {
+            Box::pin(setup::kubernetes::manager::probe(file))
+        }
         Command::Init(args) => Box::pin(commands::init::init(config, *args)),
         Command::Join(args) => Box::pin(commands::join::run(config, *args)),
         Command::Status(args) => Box::pin(commands::status::run(config, args)),

@@ -1,17 +1,25 @@
 # docs/kubernetes.md describes the installation and the parameters of the classes.
 
+# The chart ignores this value. A parent chart can use it as its dependency's condition.
+enabled: true
+
 # Runs md99 itself: a storage node, a gateway and the REST API on each Kubernetes node that the rules below admit.
 storage:
   enabled: false
-  # The pools of a node that joins: directories of the host, lvm:VG or lvm:VG/THINPOOL.
+  # Directories of the host, lvm:VG or lvm:VG/THINPOOL. Every node gains a new entry, and keeps a dropped one until
+  # `cluster remove-pool`.
   pools: [/var/lib/md99/pool]
+  # Pools leave this part of the kubelet's and of stateDir's file system free. The kubelet evicts pods from 15 % down.
+  reservedPercent: 20
+  # The subnet or interface for all storage traffic, such as 10.1.0.0/24 or eth1. The default is the node's address.
+  network: ""
   # The host's directory for the raft log and the identities. Never change it.
   stateDir: /var/lib/md99/kubernetes
-  # Ports of the host. `node` also takes the ports 1 and 10 above it, and `metrics` the next. NVMe/TCP uses `iscsi` + 1160.
+  # Ports of the host. `node` also takes the ports up to 10 above it, and `metrics` the next. NVMe/TCP uses `iscsi` + 1160.
   ports: {node: 7400, iscsi: 3260, api: 8099, metrics: 9498, probe: 9497}
-  # The pause between two pods of an upgrade, in which the workers reconnect to the restarted gateway.
+  # The pause between two members' stops, in which the workers reconnect to the restarted gateway.
   minReadySeconds: 20
-  # The label md99.io/storage=false also keeps the pods off a node.
+  # The nodes that join. The label md99.io/storage=false also excludes a node.
   nodeSelector: {kubernetes.io/os: linux}
   tolerations: []
   # Set no memory limit. A gateway that is killed for it interrupts every volume that it serves.
@@ -21,6 +29,12 @@ storage:
   podAnnotations: {}
   # Further variables of the daemons, such as [{name: MD99_NO_BUSY_POLL, value: "true"}].
   env: []
+  # With exactly two storage nodes, a witness runs on a third node. It always tolerates the control plane's taints.
+  witness:
+    enabled: true
+    # The label md99.io/witness=false also excludes a node.
+    nodeSelector: {kubernetes.io/os: linux}
+    tolerations: []
 
 lostNodes:
   # Fences an unreachable node at the gateways, and then releases its pods. `auto` is true with storage.enabled.

@@ -1,21 +1,29 @@
-//! The storage pods' objects in Kubernetes: two Secrets, their Deployment, and the nodes with their
-//! annotation and events.
+//! The storage pods' objects in Kubernetes: two Secrets, and the nodes with their annotations and
+//! events.
 
 use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use cli_csi::kubernetes::{Client, Error, escape, found};
-use proto_base::id::ClusterId;
 use serde_json::{Value, json};
 
-use super::StorageArgs;
+use super::ReleaseArgs;
 use super::decision::Record;
-use super::placement::{self, Holds, Pods, Worker};
+use super::worker::Worker;
 use crate::failure::{Failure, Outcome};
 
-/// The annotation's value on a node without state.
-const NO_CLUSTER: &str = "none";
+/// A kind of object in the release's namespace.
+#[derive(Clone, Copy)]
+pub enum Kind {
+    Budget,
+    Deployment,
+    Lease,
+    Pod,
+    PodTemplate,
+    ReplicaSet,
+    Secret,
+}
 
 /// The type of an event.
 #[derive(Clone, Copy)]
@@ -53,6 +61,7 @@ impl Secret {
             founder: self.get("founder").cloned(),
             cluster: self.get("cluster").cloned(),
             token: self.get("joinToken").and_then(|text| text.parse().ok()),
+            witness_token: self.get("witnessToken").and_then(|text| text.parse().ok()),
             peers: self
                 .get("members")
                 .and_then(|text| serde_json::from_str(text).ok())
@@ -61,14 +70,14 @@ impl Secret {
     }
 }
 
+#[derive(Clone)]
 pub struct Kubernetes {
-    client: Client,
-    node: String,
-    deployment: String,
-    annotation: String,
+    pub client: Client,
+    pub deployment: String,
+    driver: String,
 }
 
-fn failed(error: Error) -> Failure {
+pub fn failed(error: Error) -> Failure {
     let failure = Failure::new(error.to_string());
     match error {
         Error::Failed(_) => {
@@ -79,25 +88,38 @@ fn failed(error: Error) -> Failure {
 }
 
 impl Kubernetes {
-    pub fn new(args: &StorageArgs) -> Outcome<Self> {
+    pub(super) fn new(args: &ReleaseArgs) -> Outcome<Self> {
         Ok(Self {
             client: Client::in_cluster()?,
-            node: args.node.clone(),
             deployment: args.deployment.clone(),
-            annotation: format!("{}/cluster", args.driver_name),
+            driver: args.driver_name.clone(),
         })
     }
 
-    fn deployment_path(&self) -> String {
+    pub fn collection(&self, kind: Kind) -> String {
+        let (group, plural) = match kind {
+            Kind::Budget => ("apis/policy", "poddisruptionbudgets"),
+            Kind::Deployment => ("apis/apps", "deployments"),
+            Kind::Lease => ("apis/coordination.k8s.io", "leases"),
+            Kind::Pod => ("api", "pods"),
+            Kind::PodTemplate => ("api", "podtemplates"),
+            Kind::ReplicaSet => ("apis/apps", "replicasets"),
+            Kind::Secret => ("api", "secrets"),
+        };
         format!(
-            "/apis/apps/v1/namespaces/{}/deployments/{}",
-            self.client.namespace(),
-            escape(&self.deployment)
+            "/{group}/v1/namespaces/{}/{plural}",
+            self.client.namespace()
         )
     }
 
-    fn secrets_path(&self) -> String {
-        format!("/api/v1/namespaces/{}/secrets", self.client.namespace())
+    pub fn path(&self, kind: Kind, name: &str) -> String {
+        format!("{}/{}", self.collection(kind), escape(name))
+    }
+
+    /// The object, or null if it does not exist.
+    pub async fn get(&self, kind: Kind, name: &str) -> Outcome<Value> {
+        let object = found(self.client.get(&self.path(kind, name)).await);
+        Ok(object.map_err(failed)?.unwrap_or_default())
     }
 
     pub fn secret_name(&self, kind: SecretKind) -> String {
@@ -107,55 +129,30 @@ impl Kubernetes {
         }
     }
 
-    /// The Deployment's counts, and all nodes.
-    pub async fn survey(&self) -> Outcome<(Pods, Vec<Worker>)> {
-        let deployment = self
-            .client
-            .get(&self.deployment_path())
-            .await
-            .map_err(failed)?;
+    pub async fn workers(&self) -> Outcome<Vec<Worker>> {
         let nodes = self.client.list("/api/v1/nodes").await.map_err(failed)?;
-        let count = |value: &Value| value.as_u64().unwrap_or_default() as usize;
-        let pods = Pods {
-            wanted: count(&deployment["spec"]["replicas"]),
-            ready: count(&deployment["status"]["readyReplicas"]),
-        };
-        let worker = |node: &Value| Worker {
-            name: placement::member_name(node["metadata"]["name"].as_str().unwrap_or_default()),
-            is_eligible: placement::is_eligible(node, &deployment["spec"]["template"]["spec"]),
-            holds: node["metadata"]["annotations"][self.annotation.as_str()]
-                .as_str()
-                .map(|value| match value {
-                    NO_CLUSTER => Holds::Nothing,
-                    id => Holds::Cluster(id.to_owned()),
-                }),
-        };
-        Ok((pods, nodes.iter().map(worker).collect()))
+        Ok(nodes
+            .iter()
+            .map(|node| Worker::parse(node, &self.driver))
+            .collect())
     }
 
-    pub async fn scale(&self, pods: usize) -> Outcome {
-        let path = format!("{}/scale", self.deployment_path());
+    /// Sets annotations of a node. Their names get the driver's name as a prefix.
+    pub async fn annotate(&self, node: &str, values: &[(&str, String)]) -> Outcome {
+        let annotations: BTreeMap<String, &String> = values
+            .iter()
+            .map(|(name, value)| (format!("{}/{name}", self.driver), value))
+            .collect();
+        let patch = json!({"metadata": {"annotations": annotations}});
         self.client
-            .patch(&path, &json!({"spec": {"replicas": pods}}))
+            .patch(&format!("/api/v1/nodes/{}", escape(node)), &patch)
             .await
             .map(drop)
             .map_err(failed)
     }
 
-    /// Records on this pod's node which cluster its host belongs to.
-    pub async fn annotate(&self, cluster: Option<ClusterId>) -> Outcome {
-        let value = cluster.map_or_else(|| NO_CLUSTER.to_owned(), |id| id.to_string());
-        let patch =
-            json!({"metadata": {"annotations": BTreeMap::from([(&self.annotation, value)])}});
-        self.client
-            .patch(&format!("/api/v1/nodes/{}", escape(&self.node)), &patch)
-            .await
-            .map(drop)
-            .map_err(failed)
-    }
-
-    /// Adds an event to this pod's node. A failure is only logged.
-    pub async fn report(&self, severity: Severity, reason: &str, message: &str) {
+    /// Adds an event to a node. A failure is only logged.
+    pub async fn report(&self, node: &str, severity: Severity, reason: &str, message: &str) {
         let now = jiff::Timestamp::now()
             .strftime("%Y-%m-%dT%H:%M:%SZ")
             .to_string();
@@ -169,8 +166,8 @@ impl Kubernetes {
             "apiVersion": "v1",
             "kind": "Event",
             "metadata": {"generateName": format!("{}-", self.deployment)},
-            "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": self.node, "uid": self.node},
-            "source": {"component": self.deployment, "host": self.node},
+            "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": node, "uid": node},
+            "source": {"component": self.deployment, "host": node},
             "type": severity,
             "reason": reason,
             "message": message,
@@ -188,11 +185,7 @@ impl Kubernetes {
     }
 
     pub async fn secret(&self, kind: SecretKind) -> Outcome<Secret> {
-        let path = format!(
-            "{}/{}",
-            self.secrets_path(),
-            escape(&self.secret_name(kind))
-        );
+        let path = self.path(Kind::Secret, &self.secret_name(kind));
         let Some(object) = found(self.client.get(&path).await).map_err(failed)? else {
             return Ok(Secret {
                 kind,
@@ -253,7 +246,7 @@ impl Kubernetes {
             .iter()
             .map(|(key, value)| (*key, STANDARD.encode(value)))
             .collect();
-        let path = self.secrets_path();
+        let path = self.collection(Kind::Secret);
         let name = self.secret_name(secret.kind);
         let Some(version) = &secret.version else {
             let object = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data});

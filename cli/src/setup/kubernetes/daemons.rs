@@ -1,5 +1,6 @@
 //! Runs the pod's daemons as child processes. One daemon's exit leaves the others running.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,9 +17,13 @@ const LAST_DELAY: Duration = Duration::from_secs(30);
 /// A daemon that takes longer to stop is killed. The pod's grace period covers all three.
 const STOP_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// The daemons, in the order of their first start.
 #[derive(Default)]
-pub struct Daemons(Vec<Daemon>);
+pub struct Daemons {
+    /// In the order of their first start.
+    all: Vec<Daemon>,
+    /// Further variables of every daemon.
+    pub environment: Vec<(&'static str, OsString)>,
+}
 
 struct Daemon {
     verb: &'static str,
@@ -33,10 +38,10 @@ struct Daemon {
 impl Daemons {
     /// Starts `cluster VERB`, unless it was added before.
     pub fn add(&mut self, verb: &'static str, config: &Path, options: Vec<String>) {
-        if self.0.iter().all(|daemon| daemon.verb != verb) {
+        if self.all.iter().all(|daemon| daemon.verb != verb) {
             let config = config.to_owned();
             let start = Instant::now();
-            self.0.push(Daemon {
+            self.all.push(Daemon {
                 verb,
                 config,
                 options,
@@ -50,7 +55,7 @@ impl Daemons {
 
     /// The verb of a daemon that waits for its restart.
     pub fn stopped(&self) -> Option<&'static str> {
-        self.0
+        self.all
             .iter()
             .find(|daemon| daemon.child.is_none())
             .map(|daemon| daemon.verb)
@@ -58,11 +63,11 @@ impl Daemons {
 
     /// Notices exits, and starts the daemons that are due.
     pub fn keep_running(&mut self) {
-        for daemon in &mut self.0 {
+        for daemon in &mut self.all {
             match daemon.child.as_mut().map(Child::try_wait) {
                 Some(Ok(Some(status))) => daemon.restart_later(&status.to_string()),
                 Some(Err(error)) => daemon.restart_later(&error.to_string()),
-                None if Instant::now() >= daemon.start => match daemon.spawn() {
+                None if Instant::now() >= daemon.start => match daemon.spawn(&self.environment) {
                     Ok(child) => daemon.child = Some(child),
                     Err(error) => daemon.restart_later(&error.to_string()),
                 },
@@ -71,16 +76,22 @@ impl Daemons {
         }
     }
 
+    /// Asks a daemon to exit, after which it is started again.
+    pub fn restart(&self, verb: &str) {
+        let daemon = self.all.iter().find(|daemon| daemon.verb == verb);
+        if let Some(child) = daemon.and_then(|daemon| daemon.child.as_ref()) {
+            terminate(child);
+        }
+    }
+
     /// Stops the daemons in reverse order, so that the gateway closes its volumes while the node
     /// still serves.
     pub async fn stop(self) {
-        for daemon in self.0.into_iter().rev() {
+        for daemon in self.all.into_iter().rev() {
             let Some(mut child) = daemon.child else {
                 continue;
             };
-            if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
-                let _ = kill_process(pid, Signal::TERM);
-            }
+            terminate(&child);
             if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 tracing::warn!(
                     daemon = daemon.verb,
@@ -91,14 +102,21 @@ impl Daemons {
     }
 }
 
+fn terminate(child: &Child) {
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
+        let _ = kill_process(pid, Signal::TERM);
+    }
+}
+
 impl Daemon {
-    fn spawn(&self) -> io::Result<Child> {
+    fn spawn(&self, environment: &[(&str, OsString)]) -> io::Result<Child> {
         let mut command = Command::new(std::env::current_exe()?);
         command
             .arg(self.verb)
             .arg("--config")
             .arg(&self.config)
-            .args(&self.options);
+            .args(&self.options)
+            .envs(environment.iter().cloned());
         command.stdin(Stdio::null()).kill_on_drop(true).spawn()
     }
 

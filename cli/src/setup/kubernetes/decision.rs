@@ -1,19 +1,37 @@
 //! Decides whether a storage pod creates a cluster, joins it, runs or waits.
 
 use proto_base::id::NodeId;
+use proto_cluster::cluster::Role;
 use proto_tls::tls::Token;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::placement::{Holds, OPT_OUT_LABEL, Worker};
+use super::worker::{STORAGE_LABEL, Worker};
 
 /// What the host's directory holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
     /// No node, or an unfinished set-up.
     Empty,
-    Member,
-    /// A node that the cluster has removed.
-    Removed,
+    Member(Stored),
+}
+
+/// The identity in the host's directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stored {
+    pub cluster: String,
+    pub id: NodeId,
+    pub name: String,
+    pub is_removed: bool,
+}
+
+/// What Kubernetes has on record.
+#[derive(Default)]
+pub struct Surroundings {
+    pub record: Option<Record>,
+    pub workers: Vec<Worker>,
+    /// The specification of a storage pod.
+    pub pod: Value,
 }
 
 /// A storage node, as the shared Secret lists it.
@@ -32,6 +50,7 @@ pub struct Record {
     /// The cluster's id, once the cluster runs.
     pub cluster: Option<String>,
     pub token: Option<Token>,
+    pub witness_token: Option<Token>,
     pub peers: Vec<Peer>,
 }
 
@@ -45,28 +64,31 @@ pub enum Start {
     },
     Run,
     Wait(String),
+    /// The state does not belong here, and stays as it is.
+    Refuse(String),
+    /// The state is that of a removed witness, which holds nothing of value.
+    Discard,
 }
 
 /// A pod creates a cluster only if nothing records an earlier cluster, and every eligible node has
 /// reported that it has no state. The nodes' annotations outlive the namespace, and the hosts'
 /// directories outlive Kubernetes itself.
-pub fn decide(name: &str, state: State, record: Option<&Record>, workers: &[Worker]) -> Start {
-    match state {
-        State::Member => return Start::Run,
-        State::Removed => {
-            return Start::Wait(format!(
-                "{name} was removed from its cluster; label the node {OPT_OUT_LABEL}=false and delete this pod, or \
-                 empty storage.stateDir there to join again"
-            ));
-        }
-        State::Empty => {}
+pub fn decide(name: &str, role: Role, state: &State, around: &Surroundings) -> Start {
+    let record = around.record.as_ref();
+    let workers = &around.workers;
+    if let State::Member(stored) = state {
+        return match mismatch(name, stored, around) {
+            Some(why) => Start::Refuse(why),
+            None if !stored.is_removed => Start::Run,
+            None if role == Role::Witness => Start::Discard,
+            None => Start::Refuse(removed(name)),
+        };
     }
-    if let Some(Record {
-        token: Some(token),
-        peers,
-        ..
-    }) = record
-    {
+    let token = record.and_then(|record| match role {
+        Role::Node => record.token.as_ref(),
+        Role::Witness => record.witness_token.as_ref(),
+    });
+    if let Some((token, Record { peers, .. })) = token.zip(record) {
         let mut token = token.clone();
         let others: Vec<&Peer> = peers.iter().filter(|peer| peer.name != name).collect();
         if !others.is_empty() {
@@ -80,10 +102,10 @@ pub fn decide(name: &str, state: State, record: Option<&Record>, workers: &[Work
                 .map(|peer| peer.id),
         };
     }
-    let annotated = workers.iter().find_map(|worker| match &worker.holds {
-        Some(Holds::Cluster(id)) => Some(id),
-        _ => None,
-    });
+    if role == Role::Witness {
+        return Start::Wait("the members have not published a token for a witness".into());
+    }
+    let annotated = workers.iter().find_map(Worker::cluster);
     if let Some(id) = record
         .and_then(|record| record.cluster.as_ref())
         .or(annotated)
@@ -92,13 +114,14 @@ pub fn decide(name: &str, state: State, record: Option<&Record>, workers: &[Work
             "cluster {id} exists, so this pod waits until its members have a quorum and publish a join token"
         ));
     }
-    let is_silent =
-        |worker: &&Worker| worker.is_eligible && worker.holds.is_none() && worker.name != name;
+    let is_silent = |worker: &&Worker| {
+        worker.is_eligible(role, &around.pod) && worker.holds.is_none() && worker.name(role) != name
+    };
     if let Some(silent) = workers.iter().find(is_silent) {
         return Start::Wait(format!(
             "node {} may hold an earlier cluster, and its storage pod has not started; to go on without that node, \
-             label it {OPT_OUT_LABEL}=false",
-            silent.name
+             label it {STORAGE_LABEL}=false",
+            silent.node
         ));
     }
     match record.map(|record| record.founder.as_deref().unwrap_or("another pod")) {
@@ -109,18 +132,62 @@ pub fn decide(name: &str, state: State, record: Option<&Record>, workers: &[Work
     }
 }
 
+pub fn removed(name: &str) -> String {
+    format!(
+        "{name} was removed from its cluster; label the node {STORAGE_LABEL}=false, or empty storage.stateDir and the \
+         pools there and delete this pod to join again"
+    )
+}
+
+/// Why the stored identity is not that of this node in this release's cluster.
+fn mismatch(name: &str, stored: &Stored, around: &Surroundings) -> Option<String> {
+    let remedy = format!(
+        "if its data is not needed, empty storage.stateDir and the pools on this node; otherwise label the node \
+         {STORAGE_LABEL}=false"
+    );
+    if stored.name != name {
+        return Some(format!(
+            "storage.stateDir holds member {}, but this node is {name}, so the host was cloned or renamed; {remedy}, \
+             or restore its name",
+            stored.name
+        ));
+    }
+    // Without the Secret, the cluster that most nodes name is the release's.
+    let annotated = || around.workers.iter().filter_map(Worker::cluster);
+    let nodes_of = |id: &String| annotated().filter(|other| *other == id).count();
+    let record = around.record.as_ref();
+    let recorded = record.and_then(|record| record.cluster.as_ref());
+    let expected =
+        recorded.or_else(|| annotated().find(|id| nodes_of(id) > nodes_of(&stored.cluster)));
+    if let Some(expected) = expected.filter(|id| **id != stored.cluster) {
+        return Some(format!(
+            "storage.stateDir holds a member of cluster {}, but this release runs cluster {expected}; {remedy}",
+            stored.cluster
+        ));
+    }
+    let successor = record?
+        .peers
+        .iter()
+        .find(|peer| peer.name == name && peer.id > stored.id)?;
+    Some(format!(
+        "storage.stateDir holds member {}, but {name} has since joined as member {}; {remedy}",
+        stored.id, successor.id
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use proto_base::id::ClusterId;
     use proto_cluster::cluster::{TokenRole, TokenSpec};
 
     use super::*;
+    use crate::setup::kubernetes::worker::Holds;
 
     fn worker(name: &str, holds: Option<Holds>) -> Worker {
         Worker {
-            name: name.into(),
-            is_eligible: true,
+            node: name.into(),
             holds,
+            ..Worker::default()
         }
     }
 
@@ -131,9 +198,34 @@ mod tests {
         }
     }
 
+    fn start(name: &str, state: State, record: Option<&Record>, workers: &[Worker]) -> Start {
+        let around = Surroundings {
+            record: record.cloned(),
+            workers: workers.to_vec(),
+            pod: Value::Null,
+        };
+        decide(name, Role::Node, &state, &around)
+    }
+
+    fn stored() -> Stored {
+        Stored {
+            cluster: "own".into(),
+            id: NodeId(1),
+            name: "a".into(),
+            is_removed: false,
+        }
+    }
+
+    fn runs(name: &str, record: Option<&Record>, workers: &[Worker]) -> bool {
+        matches!(
+            start(name, State::Member(stored()), record, workers),
+            Start::Run
+        )
+    }
+
     fn creates(record: Option<&Record>, other: Worker) -> bool {
         matches!(
-            decide("a", State::Empty, record, &[worker("a", None), other]),
+            start("a", State::Empty, record, &[worker("a", None), other]),
             Start::Create
         )
     }
@@ -144,7 +236,7 @@ mod tests {
         assert!(creates(
             None,
             Worker {
-                is_eligible: false,
+                labels: serde_json::json!({STORAGE_LABEL: "false"}),
                 ..worker("b", None)
             }
         ));
@@ -166,7 +258,7 @@ mod tests {
     #[test]
     fn pod_without_state_never_creates_a_second_cluster() {
         let member = Worker {
-            is_eligible: false,
+            labels: serde_json::json!({STORAGE_LABEL: "false"}),
             ..worker("b", Some(Holds::Cluster("id".into())))
         };
         assert!(!creates(None, member.clone()));
@@ -200,7 +292,7 @@ mod tests {
             ("a", Some(NodeId(1)), "b:7400"),
             ("c", None, "a:7400 b:7400"),
         ] {
-            let Start::Join { token, replaced } = decide(name, State::Empty, Some(&record), &[])
+            let Start::Join { token, replaced } = start(name, State::Empty, Some(&record), &[])
             else {
                 panic!("{name} does not join")
             };
@@ -209,11 +301,42 @@ mod tests {
     }
 
     #[test]
-    fn member_runs_without_any_record_unless_it_was_removed() {
-        assert!(matches!(decide("a", State::Member, None, &[]), Start::Run));
-        assert!(matches!(
-            decide("a", State::Removed, None, &[]),
-            Start::Wait(_)
-        ));
+    fn member_runs_only_on_its_own_node() {
+        assert!(runs("a", None, &[]));
+        assert!(!runs("b", None, &[]));
+    }
+
+    #[test]
+    fn member_runs_only_with_the_recorded_cluster_and_id() {
+        let record = |cluster: &str, id| Record {
+            cluster: Some(cluster.into()),
+            peers: vec![Peer {
+                id: NodeId(id),
+                name: "a".into(),
+                address: String::new(),
+            }],
+            ..Record::default()
+        };
+        assert!(runs("a", Some(&record("own", 1)), &[]));
+        assert!(!runs("a", Some(&record("other", 1)), &[]));
+        assert!(!runs("a", Some(&record("own", 4)), &[]));
+    }
+
+    #[test]
+    fn without_the_secret_most_nodes_decide_the_cluster() {
+        let workers = |ids: [&str; 3]| ids.map(|id| worker("any", Some(Holds::Cluster(id.into()))));
+        assert!(runs("a", None, &workers(["own", "own", "other"])));
+        assert!(!runs("a", None, &workers(["own", "other", "other"])));
+    }
+
+    #[test]
+    fn only_a_witness_discards_its_removed_identity() {
+        let state = State::Member(Stored {
+            is_removed: true,
+            ..stored()
+        });
+        let start = |role| decide("a", role, &state, &Surroundings::default());
+        assert!(matches!(start(Role::Node), Start::Refuse(_)));
+        assert!(matches!(start(Role::Witness), Start::Discard));
     }
 }

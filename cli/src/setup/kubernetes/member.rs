@@ -4,18 +4,21 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use node_daemon::daemon::identity;
+use node_store::data::pool::ownership;
 use proto_base::id::NodeId;
-use proto_cluster::cluster::{IqnPrefix, Principal};
+use proto_cluster::cluster::{IqnPrefix, Member, Principal};
 use proto_tls::tls::{Authority, CredentialDir, Token, identity_in, unix_ms};
 use toml::{Table, Value};
 
 use super::Pod;
-use super::decision::State;
+use super::decision::{State, Stored};
+use super::worker::{self, Worker};
 use crate::config::{Cluster, ClusterConfig};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::setup::files::HEADER;
 use crate::setup::host::{Host, HostArgs, failure};
 use crate::setup::network::{GATEWAY_PORTS, NODE_PORTS};
+use crate::setup::pool::PoolSpec;
 use crate::setup::service::Daemon;
 use crate::setup::{enrol, found, layout};
 
@@ -24,25 +27,62 @@ const NODE: &str = "node";
 const GATEWAY: &str = "gateway";
 
 impl Pod {
+    /// The name of the member's configuration file and directory.
+    pub(super) fn file_name(&self) -> &str {
+        if self.args.witness { &self.name } else { NODE }
+    }
+
+    pub(super) fn config_file(&self) -> PathBuf {
+        self.layout.config(self.file_name())
+    }
+
     pub(super) fn state(&self) -> Outcome<State> {
+        let file = self.file_name();
         let has_files =
-            self.layout.config(NODE).exists() && identity_in(self.layout.tls(NODE))?.is_some();
-        Ok(
-            match identity::read(&self.layout.state(NODE)).map_err(failure)? {
-                Some(member) if member.removed => State::Removed,
-                Some(_) if has_files => State::Member,
-                _ => State::Empty,
-            },
-        )
+            self.config_file().exists() && identity_in(self.layout.tls(file))?.is_some();
+        let found = identity::read(&self.layout.state(file)).map_err(failure)?;
+        let Some(found) = found.filter(|found| found.removed || has_files) else {
+            return Ok(State::Empty);
+        };
+        let own = found
+            .definition
+            .members
+            .iter()
+            .find(|member| member.id == found.member);
+        Ok(State::Member(Stored {
+            cluster: found.definition.id.to_string(),
+            id: found.member,
+            name: own.map(|own| own.name.clone()).unwrap_or_default(),
+            is_removed: found.removed,
+        }))
+    }
+
+    /// Returns true if a peer's address has changed. The node reads them when it starts.
+    pub(super) fn readdress_peers(
+        &self,
+        address_of: &dyn Fn(&Member) -> Option<String>,
+    ) -> Outcome<bool> {
+        identity::readdress_peers(&self.layout.state(self.file_name()), address_of).map_err(failure)
+    }
+
+    /// Takes the peers' addresses from their nodes. A member's identity lists every member that
+    /// joined before it, and those learn its address from its messages.
+    pub(super) fn find_peers(&self, workers: &[Worker]) -> Outcome<bool> {
+        self.readdress_peers(&|peer| {
+            let worker = workers
+                .iter()
+                .find(|worker| worker.name(peer.role) == peer.name)?;
+            Some(worker.address(peer.role)?.to_string())
+        })
     }
 
     fn host_args(&self) -> HostArgs {
         HostArgs {
             pools: self.args.pools.clone(),
-            address: Some(self.args.address.to_string()),
+            address: Some(self.address.to_string()),
             port: Some(self.args.port),
             failure_domain: None,
-            dir: Some(self.args.dir.clone()),
+            dir: Some(self.args.member_dir()),
             no_service: true,
             yes: false,
             json: false,
@@ -58,31 +98,75 @@ impl Pod {
         Ok(())
     }
 
-    pub(super) async fn join(&self, token: &Token, replaced: Option<NodeId>) -> Outcome {
-        enrol::join_node_as(&self.host_args(), token, Some(&self.name), replaced).await?;
+    pub(super) async fn join(
+        &self,
+        token: &Token,
+        replaced: Option<NodeId>,
+        own: &Worker,
+    ) -> Outcome {
+        let mut args = self.host_args();
+        if self.args.witness {
+            if let Err(refusal) = enrol::join_witness(&args, token, Some(&self.name)).await {
+                if refusal.kind() == ErrorKind::AlreadyExists {
+                    // The manager then removes the witness whose state this host has lost.
+                    self.annotate(&[(worker::WITNESS_ADDRESS, worker::NO_STATE.into())])
+                        .await?;
+                }
+                return Err(refusal);
+            }
+        } else {
+            // A host that has lost its state may have replicas in pools that the chart has dropped.
+            let kept = own
+                .directories
+                .iter()
+                .filter(|dir| !ownership::replicas_in(dir).is_empty());
+            args.pools.extend(
+                kept.cloned()
+                    .map(PoolSpec::Path)
+                    .filter(|pool| !self.args.pools.contains(pool)),
+            );
+            enrol::join_node_as(&args, token, Some(&self.name), replaced).await?;
+        }
         tracing::info!(cluster = %token.cluster, "joined the cluster");
         Ok(())
     }
 
     fn addr(&self, port: u16) -> String {
-        SocketAddr::new(self.args.address, port).to_string()
+        SocketAddr::new(self.address, port).to_string()
     }
 
-    /// Puts the host's current address into the node's file, and returns the file's path.
-    pub(super) fn configure_node(&self) -> Outcome<PathBuf> {
-        layout::remove(&self.layout.journal(NODE))?;
-        let path = self.layout.config(NODE);
-        let [control, data] = NODE_PORTS.map(|offset| self.addr(self.args.port + offset));
-        let metrics = self.addr(self.args.metrics_port);
-        set_keys(
-            &path,
-            vec![
-                ("control_listen", control.into()),
-                ("data_listen", data.into()),
-                ("metrics_listen", metrics.into()),
-            ],
-        )?;
-        Ok(path)
+    pub(super) fn control_addr(&self) -> String {
+        let offset = if self.args.witness {
+            GATEWAY_PORTS[0]
+        } else {
+            NODE_PORTS[0]
+        };
+        self.addr(self.args.port + offset)
+    }
+
+    /// Puts the host's current address and zone into the member's file. Without a zone label, a
+    /// zone that was set by hand stays.
+    pub(super) fn configure_member(&self, zone: Option<&str>) -> Outcome {
+        layout::remove(&self.layout.journal(self.file_name()))?;
+        let mut keys = vec![("control_listen", self.control_addr().into())];
+        if !self.args.witness {
+            keys.push((
+                "data_listen",
+                self.addr(self.args.port + NODE_PORTS[1]).into(),
+            ));
+            keys.push(("metrics_listen", self.addr(self.args.metrics_port).into()));
+        }
+        if let Some(zone) = zone {
+            keys.push(("zone", zone.into()));
+        }
+        set_keys(&self.config_file(), keys)
+    }
+
+    /// A witness has only its own identity, which may read the status.
+    pub(super) fn open_as_witness(&self) -> Outcome<Cluster> {
+        let path = self.layout.config("cluster");
+        self.remember_members(ClusterConfig::load(&path)?.members)?;
+        Cluster::find(Some(&path))
     }
 
     /// The CA, whose key a new node fetches when it first starts.
@@ -93,7 +177,7 @@ impl Pod {
 
     /// The pod's own node comes first, so that the list always has a current address.
     fn with_own_address(&self, members: Vec<String>) -> Value {
-        let own = self.addr(self.args.port);
+        let own = self.control_addr();
         let mut all = vec![own.clone()];
         all.extend(members.into_iter().filter(|member| *member != own));
         all.into()
@@ -163,7 +247,7 @@ impl Pod {
 
     /// The dashboard listens on every address, because `kubectl port-forward` connects to loopback.
     pub(super) fn dashboard_options(&self) -> Vec<String> {
-        let ip: IpAddr = match self.args.address {
+        let ip: IpAddr = match self.address {
             own if own.is_loopback() => own,
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -174,6 +258,7 @@ impl Pod {
             "--tls".into(),
             "--poll-sparingly".into(),
             format!("--listen={listen}"),
+            format!("--allow-host={}", self.address),
             format!("--allow-host={}", self.args.address),
         ]
     }

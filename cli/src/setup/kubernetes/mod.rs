@@ -1,21 +1,25 @@
 //! `cluster kubernetes-storage`, the program of the Helm chart's storage pods. See
 //! `docs/design/kubernetes.md`.
 //!
-//! A pod creates the cluster or joins it (`decision`, `member`), and then runs a node, a gateway
-//! and the REST API as child processes (`daemons`). It answers the kubelet's probe (`readiness`),
-//! keeps one pod on each eligible Kubernetes node (`placement`), and publishes what new pods and
-//! the CSI driver need (`publish`). `api` makes every request to Kubernetes.
+//! A pod creates the cluster, joins it or checks its identity (`start`, `decision`, `member`). It
+//! then runs a node, a gateway and the REST API, or only a witness (`daemons`), on the host's
+//! storage network and directories (`network`, `pools`). It answers the kubelet's probe
+//! (`readiness`), and publishes what other pods and the CSI driver need (`publish`, `worker`, `api`).
+//! `manager` creates these pods, and decides when they may stop.
 
 mod api;
 mod daemons;
 mod decision;
+pub(crate) mod manager;
 mod member;
-mod placement;
+mod network;
+mod pools;
 mod publish;
 mod readiness;
+mod start;
+mod worker;
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -29,7 +33,9 @@ use tokio::time::sleep;
 
 use self::api::{Kubernetes, Severity};
 use self::daemons::Daemons;
-use self::decision::{Start, State};
+use self::decision::State;
+use self::manager::Manager;
+use self::network::Network;
 use super::layout::Layout;
 use super::network::FIRST_PORT;
 use super::pool::PoolSpec;
@@ -40,8 +46,8 @@ use crate::gateway;
 use crate::host::nvme::Fabrics;
 use crate::host::root::Root;
 
-/// Intervals between two comparisons of the pods with the nodes.
-const SCALE_INTERVALS: u32 = 5;
+/// Intervals between two attempts to add a pool of the chart.
+const POOL_INTERVALS: u32 = 100;
 /// Intervals between two checks of the published records, unless the members change.
 const PUBLISH_INTERVALS: u32 = 10;
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,17 +63,29 @@ pub(crate) struct StorageArgs {
     /// That node's address
     #[arg(long, value_name = "IP")]
     address: IpAddr,
-    /// The Deployment of the storage pods; the names of their Secrets begin with it
-    #[arg(long, value_name = "NAME")]
-    deployment: String,
-    /// The CSI driver's name, which is the prefix of the nodes' annotation
-    #[arg(long, default_value = "csi.md99.io", value_name = "NAME", value_parser = cli_csi::driver_name)]
-    driver_name: String,
-    /// The host's directory for the configuration, the identities and the raft log
+    /// The subnet or the interface for storage traffic [default: that of --address]
     #[arg(long)]
-    dir: PathBuf,
-    /// Where a new node stores replicas: lvm:VG, lvm:VG/THINPOOL or a directory; may be repeated
-    #[arg(long = "pool", value_name = "POOL", required = true)]
+    network: Option<Network>,
+    #[command(flatten)]
+    release: ReleaseArgs,
+    /// Run only a witness, on the control port plus 2
+    #[arg(long, conflicts_with = "pools")]
+    witness: bool,
+    /// The pod's uid; a pod that has started before can then restart without Kubernetes' API
+    #[arg(long, value_name = "UID")]
+    pod_uid: Option<String>,
+    /// Fail unless --dir and each directory pool are mount points
+    #[arg(long)]
+    require_mounts: bool,
+    /// The part of the system's file system that pools on it leave free
+    #[arg(long, default_value_t = 20, value_name = "PERCENT", value_parser = value_parser!(u8).range(..=90))]
+    reserve_percent: u8,
+    /// Where the node stores replicas: lvm:VG, lvm:VG/THINPOOL or a directory; may be repeated
+    #[arg(
+        long = "pool",
+        value_name = "POOL",
+        required_unless_present = "witness"
+    )]
     pools: Vec<PoolSpec>,
     /// The node's control port; it also uses the next, and the gateway uses PORT+10
     #[arg(long, default_value_t = FIRST_PORT, value_parser = value_parser!(u16).range(1..=65525))]
@@ -88,37 +106,88 @@ pub(crate) struct StorageArgs {
     /// PID namespace
     #[arg(long)]
     check_nvme: bool,
+}
+
+/// The options that storage pods and manager pods share.
+#[derive(Debug, Args)]
+struct ReleaseArgs {
+    /// The Deployment of the manager pods; the names of the other objects begin with it
+    #[arg(long, value_name = "NAME")]
+    deployment: String,
+    /// The CSI driver's name, which is the prefix of the nodes' annotations
+    #[arg(long, default_value = "csi.md99.io", value_name = "NAME", value_parser = cli_csi::driver_name)]
+    driver_name: String,
+    /// The host's directory for the configuration, the identities and the raft log
+    #[arg(long)]
+    dir: PathBuf,
     /// Milliseconds between two checks of the cluster
-    #[arg(long, default_value_t = 3000, value_name = "MS", value_parser = value_parser!(u64).range(50..=60_000))]
+    #[arg(long, env = "MD99_POD_INTERVAL_MS", default_value_t = 3000, value_name = "MS", value_parser = value_parser!(u64).range(50..=60_000))]
     interval_ms: u64,
 }
 
-/// What the leader last said.
-#[derive(Clone)]
-struct Membership {
-    /// This is the running pod with the lowest member id. It alone changes the Deployment and the
-    /// Secrets.
-    is_coordinator: bool,
-    /// The names of the storage nodes that run in pods.
-    nodes: BTreeSet<String>,
+impl ReleaseArgs {
+    fn interval(&self) -> Duration {
+        Duration::from_millis(self.interval_ms)
+    }
+}
+
+impl StorageArgs {
+    fn role(&self) -> Role {
+        if self.witness {
+            Role::Witness
+        } else {
+            Role::Node
+        }
+    }
+
+    /// A witness keeps its files apart, because its host may become a storage node.
+    fn member_dir(&self) -> PathBuf {
+        if self.witness {
+            self.release.dir.join("witness")
+        } else {
+            self.release.dir.clone()
+        }
+    }
 }
 
 /// The state that the pod's loops share. They run in one task.
 struct Pod {
     args: StorageArgs,
-    /// The name of the node and of the gateway.
+    /// The name of the member and of the gateway.
     name: String,
+    /// The host's address on the storage network.
+    address: IpAddr,
     layout: Layout,
     kubernetes: Kubernetes,
     daemons: RefCell<Daemons>,
     /// Why the pod is not ready.
     obstacle: RefCell<Option<String>>,
-    /// `None` without a quorum.
-    membership: RefCell<Option<Membership>>,
+    /// The leader has heard the member since the pod started.
+    was_heard: Cell<bool>,
+    /// The pod has made its first attempt to add the chart's pools.
+    has_tried_pools: Cell<bool>,
 }
 
-/// Runs until a stop signal, and then stops the daemons.
+/// Runs until a stop signal. It fails if only another container can continue: the manager replaces
+/// an outdated pod whose container is not running, even without a quorum.
 pub(crate) async fn run(args: StorageArgs) -> Outcome {
+    let kubernetes = Kubernetes::new(&args.release)?;
+    let node = args.node.clone();
+    let outcome = Box::pin(run_pod(args, kubernetes.clone())).await;
+    if let Err(failure) = &outcome {
+        kubernetes
+            .report(
+                &node,
+                Severity::Warning,
+                "Md99StorageWaiting",
+                &failure.to_string(),
+            )
+            .await;
+    }
+    outcome
+}
+
+async fn run_pod(args: StorageArgs, kubernetes: Kubernetes) -> Outcome {
     let signals = StopSignals::catch()?;
     let probe = SocketAddr::new(args.address, args.probe_port);
     let listener = TcpListener::bind(probe).await.map_err(|error| {
@@ -126,29 +195,37 @@ pub(crate) async fn run(args: StorageArgs) -> Outcome {
             .next("change the chart's storage.ports")
     })?;
     let pod = Pod {
-        name: placement::member_name(&args.node),
-        layout: Layout::new(Some(&args.dir))?,
-        kubernetes: Kubernetes::new(&args)?,
+        name: worker::member_name(&args.node, args.role()),
+        address: match &args.network {
+            Some(network) => network.address(args.address)?,
+            None => args.address,
+        },
+        layout: Layout::new(Some(&args.member_dir()))?,
+        kubernetes,
         daemons: RefCell::default(),
         obstacle: RefCell::new(Some("the pod is starting".into())),
-        membership: RefCell::default(),
+        was_heard: Cell::default(),
+        has_tried_pools: Cell::default(),
         args,
     };
+    if pod.args.require_mounts {
+        pod.check_chart_mounts()?;
+    }
+    let manager = Manager::new(&pod.kubernetes, &pod.args.release, &pod.name)?;
     let outcome = tokio::select! {
         () = signals.stop() => Ok(()),
         failure = pod.supervise() => Err(failure),
         never = readiness::serve(listener, &pod.obstacle) => match never {},
-        never = Box::pin(pod.keep_scaled()) => match never {},
         never = Box::pin(pod.check_nvme()) => match never {},
-        never = Box::pin(pod.serve()) => match never {},
+        failure = Box::pin(pod.serve(&manager)) => Err(failure),
     };
-    pod.daemons.into_inner().stop().await;
+    tokio::join!(manager.resign(), pod.daemons.take().stop());
     outcome
 }
 
 impl Pod {
     fn interval(&self) -> Duration {
-        Duration::from_millis(self.args.interval_ms)
+        self.args.release.interval()
     }
 
     /// Returns true if the obstacle has changed.
@@ -168,7 +245,7 @@ impl Pod {
     async fn wait(&self, severity: Severity, why: String) {
         if self.set_obstacle(Some(why.clone())) {
             self.kubernetes
-                .report(severity, "Md99StorageWaiting", &why)
+                .report(&self.args.node, severity, "Md99StorageWaiting", &why)
                 .await;
         }
         sleep(self.interval()).await;
@@ -177,45 +254,15 @@ impl Pod {
     /// Restarts daemons that exit. Returns once the host has lost its address, because only a new
     /// container learns the next address.
     async fn supervise(&self) -> Failure {
-        while address::is_local(self.args.address) {
+        while address::is_local(self.address) {
             self.daemons.borrow_mut().keep_running();
             sleep(SUPERVISE_INTERVAL).await;
         }
         Failure::new(format!(
             "this host no longer has the address {}",
-            self.args.address
+            self.address
         ))
         .next("restart the kubelet, so that it reports the new address")
-    }
-
-    /// The coordinator scales the Deployment. Without a quorum every pod does, because the quorum
-    /// may need more pods.
-    async fn keep_scaled(&self) -> Infallible {
-        loop {
-            let membership = self.membership.borrow().clone();
-            if membership.as_ref().is_none_or(|known| known.is_coordinator)
-                && let Err(failure) = self
-                    .scale(membership.as_ref().map(|known| &known.nodes))
-                    .await
-            {
-                tracing::warn!(%failure, "cannot compare the storage pods with the nodes");
-            }
-            sleep(self.interval() * SCALE_INTERVALS).await;
-        }
-    }
-
-    async fn scale(&self, members: Option<&BTreeSet<String>>) -> Outcome {
-        let (pods, workers) = self.kubernetes.survey().await?;
-        let wanted = placement::wanted_pods(pods, &workers, members);
-        if wanted != pods.wanted {
-            self.kubernetes.scale(wanted).await?;
-            tracing::info!(
-                from = pods.wanted,
-                to = wanted,
-                "changed the number of storage pods"
-            );
-        }
-        Ok(())
     }
 
     async fn check_nvme(&self) -> Infallible {
@@ -224,7 +271,12 @@ impl Pod {
                 let why = format!("pods on this node cannot use NVMe/TCP volumes: {failure}");
                 tracing::warn!("{why}");
                 self.kubernetes
-                    .report(Severity::Warning, "NvmeTcpUnavailable", &why)
+                    .report(
+                        &self.args.node,
+                        Severity::Warning,
+                        "NvmeTcpUnavailable",
+                        &why,
+                    )
                     .await;
                 sleep(NVME_CHECK_INTERVAL).await;
             }
@@ -233,56 +285,42 @@ impl Pod {
     }
 
     /// Sets the host up, starts the daemons, and follows the cluster.
-    async fn serve(&self) -> Infallible {
-        loop {
-            match Box::pin(self.start_node()).await {
-                Ok(None) => break,
-                Ok(Some(why)) => self.wait(Severity::Normal, why).await,
-                Err(failure) => self.wait(Severity::Warning, failure.to_string()).await,
-            }
+    async fn serve(&self, manager: &Manager<'_>) -> Failure {
+        if let Err(failure) = Box::pin(self.start_member()).await {
+            return failure;
         }
-        loop {
-            match Box::pin(self.start_gateway()).await {
-                Ok(cluster) => return Box::pin(self.follow(cluster)).await,
-                Err(failure) => self.wait(Severity::Normal, failure.to_string()).await,
-            }
+        tokio::select! {
+            never = Box::pin(manager.run()), if !self.args.witness => match never {},
+            never = Box::pin(self.add_pools()) => match never {},
+            failure = Box::pin(self.follow()) => failure,
         }
     }
 
-    /// Creates or joins the cluster if necessary, and starts the node. Otherwise returns what the
-    /// pod waits for.
-    async fn start_node(&self) -> Outcome<Option<String>> {
-        let state = self.state()?;
-        let mut record = None;
-        let mut workers = Vec::new();
-        // A member starts without Kubernetes' API.
-        if state == State::Empty {
-            record = self.kubernetes.record().await?;
-            workers = self.kubernetes.survey().await?.1;
-            if workers
-                .iter()
-                .any(|worker| worker.name == self.name && worker.holds.is_none())
-            {
-                self.kubernetes.annotate(None).await?;
-            }
+    /// Gives the node the chart's pools. A pool that this host lacks leaves the pod ready.
+    async fn add_pools(&self) -> Infallible {
+        while !self.was_heard.get() {
+            sleep(self.interval()).await;
         }
-        match decision::decide(&self.name, state, record.as_ref(), &workers) {
-            Start::Wait(why) => return Ok(Some(why)),
-            Start::Create => {
-                if record.is_none() && !self.kubernetes.claim_founding(&self.name).await? {
-                    return Ok(Some("another pod is creating the cluster".into()));
+        loop {
+            for pool in &self.args.pools {
+                if let Err(failure) = self.apply_pool(pool).await {
+                    let why = format!("cannot add pool {pool}: {failure}");
+                    tracing::warn!("{why}");
+                    self.kubernetes
+                        .report(&self.args.node, Severity::Warning, "Md99PoolNotAdded", &why)
+                        .await;
                 }
-                Box::pin(self.found()).await?;
             }
-            Start::Join { token, replaced } => Box::pin(self.join(&token, replaced)).await?,
-            Start::Run => {}
+            self.has_tried_pools.set(true);
+            sleep(self.interval() * POOL_INTERVALS).await;
         }
-        let config = self.configure_node()?;
-        self.daemons.borrow_mut().add("node", &config, Vec::new());
-        Ok(None)
     }
 
-    async fn start_gateway(&self) -> Outcome<Cluster> {
+    /// Starts the gateway of a storage node, and returns the client for the cluster.
+    async fn connect(&self) -> Outcome<Cluster> {
+        if self.args.witness {
+            return self.open_as_witness();
+        }
         let cluster = self.open_as_admin()?;
         let config = self.configure_gateway(&cluster).await?;
         self.daemons
@@ -291,18 +329,36 @@ impl Pod {
         Ok(cluster)
     }
 
-    async fn follow(&self, mut cluster: Cluster) -> Infallible {
+    /// Returns once the pod's witness has been removed.
+    async fn follow(&self) -> Failure {
+        let mut cluster = loop {
+            match Box::pin(self.connect()).await {
+                Ok(cluster) => break cluster,
+                Err(failure) => self.wait(Severity::Normal, failure.to_string()).await,
+            }
+            self.look_for_peers().await;
+        };
         let mut published = None;
         let mut rounds_left: u32 = 0;
         loop {
+            if matches!(self.state(), Ok(State::Member(stored)) if stored.is_removed) {
+                if self.args.witness {
+                    return Failure::new(format!("{} was removed from its cluster", self.name));
+                }
+                self.wait(Severity::Warning, decision::removed(&self.name))
+                    .await;
+                continue;
+            }
             match cluster.status(false).await {
                 Ok(status) => {
                     // The API gets its certificate from the cluster, so it cannot start earlier.
-                    self.daemons.borrow_mut().add(
-                        "dashboard",
-                        &cluster.path,
-                        self.dashboard_options(),
-                    );
+                    if !self.args.witness {
+                        self.daemons.borrow_mut().add(
+                            "dashboard",
+                            &cluster.path,
+                            self.dashboard_options(),
+                        );
+                    }
                     let is_coordinator = self.observe(&status);
                     let current = Some((is_coordinator, status.view.members.clone()));
                     if rounds_left == 0 || current != published {
@@ -319,8 +375,8 @@ impl Pod {
                     rounds_left = rounds_left.saturating_sub(1);
                 }
                 Err(failure) => {
-                    self.membership.replace(None);
                     self.set_obstacle(Some(failure.to_string()));
+                    self.look_for_peers().await;
                     // The files may have newer addresses, or a certificate from a new CA.
                     cluster = Cluster::find(Some(&cluster.path)).unwrap_or(cluster);
                     rounds_left = 0;
@@ -330,7 +386,25 @@ impl Pod {
         }
     }
 
-    /// Updates the readiness and the membership. Returns true if this pod is the coordinator.
+    /// Restarts a node that has no leader, if its peers have announced other addresses.
+    async fn look_for_peers(&self) {
+        match self
+            .kubernetes
+            .workers()
+            .await
+            .and_then(|workers| self.find_peers(&workers))
+        {
+            Ok(true) => {
+                tracing::info!("other members have new addresses; restarting the node");
+                self.daemons.borrow().restart("node");
+            }
+            Ok(false) => {}
+            Err(failure) => tracing::warn!(%failure, "cannot look up the members' addresses"),
+        }
+    }
+
+    /// Updates the readiness. Returns true if this pod is the coordinator, which alone changes the
+    /// Secrets: the running pod with the lowest member id.
     fn observe(&self, status: &ClusterStatus) -> bool {
         let was_ready = self.obstacle.borrow().is_none();
         let stopped = self
@@ -338,21 +412,27 @@ impl Pod {
             .borrow()
             .stopped()
             .map(|verb| format!("the {verb} is not running"));
-        self.set_obstacle(stopped.or_else(|| readiness::obstacle(status, &self.name, was_ready)));
+        let own = status
+            .view
+            .members
+            .iter()
+            .find(|member| member.name == self.name);
+        if own.is_some_and(|own| status.members.iter().any(|it| it.id == own.id && it.up)) {
+            self.was_heard.set(true);
+        }
+        let mut obstacle = stopped.or_else(|| readiness::obstacle(status, &self.name, was_ready));
+        if obstacle.is_none() && !self.has_tried_pools.get() {
+            obstacle = Some("the pod is checking the chart's pools".into());
+        }
+        self.set_obstacle(obstacle);
         // A node that was joined by hand, outside Kubernetes, has no gateway of its own name.
         let is_pod = |member: &&Member| {
             member.role == Role::Node && status.view.gateway(&member.name).is_some()
         };
-        let pods = || status.view.members.iter().filter(is_pod);
-        let first = pods()
+        let pods = status.view.members.iter().filter(is_pod);
+        let first = pods
             .filter(|pod| gateway::is_up(status, &pod.name))
             .min_by_key(|pod| pod.id);
-        let is_coordinator = first.is_some_and(|pod| pod.name == self.name);
-        let nodes = pods().map(|pod| pod.name.clone()).collect();
-        self.membership.replace(Some(Membership {
-            is_coordinator,
-            nodes,
-        }));
-        is_coordinator
+        first.is_some_and(|pod| pod.name == self.name)
     }
 }

@@ -11,6 +11,8 @@ use proto_tls::tls::Token;
 use super::Pod;
 use super::api::SecretKind;
 use super::decision::Peer;
+use super::manager::NODES_THAT_NEED_A_WITNESS;
+use super::worker;
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::setup::host::failure;
@@ -22,6 +24,27 @@ const JOIN_TOKEN_MARGIN_MS: u64 = 86_400_000;
 const API_TOKEN: &str = "kubernetes";
 
 impl Pod {
+    pub(super) async fn annotate(&self, values: &[(&str, String)]) -> Outcome {
+        self.kubernetes.annotate(&self.args.node, values).await
+    }
+
+    /// Records on the node where peers find the member, and what its next pod must mount.
+    pub(super) async fn announce(&self, cluster: String) -> Outcome {
+        if self.args.witness {
+            return self
+                .annotate(&[(worker::WITNESS_ADDRESS, self.control_addr())])
+                .await;
+        }
+        let directories =
+            serde_json::to_string(&self.known_pools()?.directories).map_err(failure)?;
+        self.annotate(&[
+            (worker::CLUSTER, cluster),
+            (worker::NODE_ADDRESS, self.control_addr()),
+            (worker::DIRECTORIES, directories),
+        ])
+        .await
+    }
+
     /// Every pod annotates its node. The coordinator then updates the Secrets.
     pub(super) async fn publish(
         &self,
@@ -29,9 +52,10 @@ impl Pod {
         status: &ClusterStatus,
         is_coordinator: bool,
     ) -> Outcome {
+        self.remember_pools(&status.view)?;
         // This comes first, so that a cluster that anything can join or use is on record outside
         // the namespace.
-        self.kubernetes.annotate(Some(status.view.id)).await?;
+        self.announce(status.view.id.to_string()).await?;
         if is_coordinator {
             let nodes = status
                 .view
@@ -45,9 +69,15 @@ impl Pod {
                     address: node.control_addr.clone(),
                 })
                 .collect();
-            self.publish_members(cluster, status, &peers).await?;
+            self.publish_members(cluster, status, &peers, TokenRole::Node)
+                .await?;
+            if peers.len() == NODES_THAT_NEED_A_WITNESS {
+                self.publish_members(cluster, status, &peers, TokenRole::Client)
+                    .await?;
+            }
             self.publish_api(cluster, &peers).await?;
         }
+        self.readdress_peers(&|peer| Some(status.view.member(peer.id)?.control_addr.clone()))?;
         self.remember_members(
             status
                 .view
@@ -58,11 +88,13 @@ impl Pod {
         )
     }
 
+    /// Publishes the members, with a join token for `role`.
     async fn publish_members(
         &self,
         cluster: &Cluster,
         status: &ClusterStatus,
         peers: &[Peer],
+        role: TokenRole,
     ) -> Outcome {
         let secret = self.kubernetes.secret(SecretKind::Cluster).await?;
         let record = secret.record().unwrap_or_default();
@@ -87,13 +119,17 @@ impl Pod {
                     .is_none()
             }) && cluster.control.tls().ca_hash() == Some(token.ca)
         };
-        let token = match record.token.filter(is_usable) {
+        let (key, published) = match role {
+            TokenRole::Node => ("joinToken", record.token),
+            TokenRole::Client => ("witnessToken", record.witness_token),
+        };
+        let token = match published.filter(is_usable) {
             Some(token) => token,
             None => {
                 let spec = TokenSpec {
                     uses: TokenSpec::MAX_USES,
                     ttl: JOIN_TOKEN_TTL,
-                    ..TokenSpec::new(TokenRole::Node)
+                    ..TokenSpec::new(role)
                 };
                 cluster.quiet_admin().create_token(spec).await?
             }
@@ -101,13 +137,13 @@ impl Pod {
         let members = serde_json::to_string(peers).map_err(failure)?;
         let values = [
             ("cluster", id),
-            ("joinToken", token.to_string()),
+            (key, token.to_string()),
             ("members", members),
         ];
         let updated = self.kubernetes.update(&secret, &values).await;
         // Each failed attempt would otherwise leave a token behind, until the cluster refuses
         // further ones.
-        if updated.is_err() && secret.get("joinToken") != Some(&token.to_string()) {
+        if updated.is_err() && secret.get(key) != Some(&token.to_string()) {
             cluster.quiet_admin().revoke_token(&token.id()).await?;
         }
         updated

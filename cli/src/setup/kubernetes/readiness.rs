@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use node_control::control::voters;
 use proto_base::id::NodeId;
-use proto_cluster::cluster::{ClusterStatus, MirrorInfo, ReasonCode, VolumeInfo, VolumeState};
+use proto_cluster::cluster::{
+    ClusterStatus, MirrorInfo, ReasonCode, Role, VolumeInfo, VolumeState,
+};
 use proto_placement::observed::ObservedCluster;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -23,8 +25,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why the pod of node `name` could not stand in for another pod that stops.
 ///
-/// It judges only this node, so a stopped pod leaves the others ready. Kubernetes then disrupts no
-/// further pod until every pod is ready.
+/// It judges only this node, so a stopped pod leaves the others ready. The manager then lets no
+/// further member stop.
 pub fn obstacle(status: &ClusterStatus, name: &str, was_ready: bool) -> Option<String> {
     let facts = ObservedCluster::of(status);
     let own = status
@@ -35,6 +37,9 @@ pub fn obstacle(status: &ClusterStatus, name: &str, was_ready: bool) -> Option<S
     let Some(own) = own else {
         return Some(format!("the leader does not hear node {name}"));
     };
+    if own.role == Role::Witness {
+        return None;
+    }
     if status.view.pools.iter().all(|pool| pool.node != own.id) {
         return Some(format!("node {name} has not reported a pool"));
     }
@@ -87,7 +92,7 @@ fn has_stale_replica(facts: &ObservedCluster<'_>, volume: &VolumeInfo, node: Nod
 /// Whether an attached volume could not continue on `gateway` alone. A gateway that restarts has no
 /// keys, and a partner without the key never takes over. A volume that an admin unlocks does not
 /// count, because that may take any time.
-fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> bool {
+pub fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> bool {
     let options = &volume.options;
     let needs_admin =
         options.encryption.is_encrypted() && !options.labels.contains_key(cli_csi::ENCRYPTED_LABEL);
@@ -143,7 +148,7 @@ async fn answer(mut stream: TcpStream, obstacle: Option<String>) -> io::Result<(
 
 #[cfg(test)]
 #[path = "../../../base/src/status/example.rs"]
-mod example;
+pub(super) mod example;
 
 #[cfg(test)]
 mod tests {

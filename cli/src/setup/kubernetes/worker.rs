@@ -1,15 +1,34 @@
-//! Decides which Kubernetes nodes get a storage pod, and so how many pods the Deployment has.
+//! A Kubernetes node, with what its pods have recorded in its annotations.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 
-use proto_cluster::cluster::MAX_NODES;
-use serde_json::Value;
+use proto_cluster::cluster::Role;
+use serde_json::{Value, json};
 
 use crate::setup::host::MAX_NAME_BYTES;
 
-/// With the value `false`, it keeps storage pods off a node. The chart's node affinity has the same
-/// rule.
-pub const OPT_OUT_LABEL: &str = "md99.io/storage";
+/// With the value `false`, these labels keep new members off a node.
+pub const STORAGE_LABEL: &str = "md99.io/storage";
+const WITNESS_LABEL: &str = "md99.io/witness";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
+/// Autoscalers set a taint of their own instead of a cordon.
+const DRAIN_TAINTS: [&str; 3] = [
+    CORDON_TAINT,
+    "ToBeDeletedByClusterAutoscaler",
+    "karpenter.sh/disrupted",
+];
+
+/// The annotations' names, which follow the driver's name and a slash.
+pub const CLUSTER: &str = "cluster";
+pub const DIRECTORIES: &str = "directories";
+pub const NODE_ADDRESS: &str = "address";
+pub const WITNESS_ADDRESS: &str = "witness-address";
+/// The value of [`CLUSTER`] or [`WITNESS_ADDRESS`] on a host without that state.
+pub const NO_STATE: &str = "none";
 
 /// What a node's storage pod has found on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,53 +38,152 @@ pub enum Holds {
     Cluster(String),
 }
 
-/// A Kubernetes node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Worker {
-    /// Its name in md99.
-    pub name: String,
-    /// The scheduler would put a new storage pod there.
-    pub is_eligible: bool,
+    /// Its name in Kubernetes.
+    pub node: String,
+    pub is_ready: bool,
     /// `None` if no storage pod has reported.
     pub holds: Option<Holds>,
+    /// The directories of its member's pools.
+    pub directories: BTreeSet<PathBuf>,
+    pub node_address: Option<SocketAddr>,
+    pub witness_address: Option<SocketAddr>,
+    pub has_lost_witness_state: bool,
+    pub labels: Value,
+    /// The taints that keep pods away.
+    pub taints: Vec<Value>,
 }
 
-/// The Deployment's counts.
-#[derive(Clone, Copy, Debug)]
-pub struct Pods {
-    pub wanted: usize,
-    pub ready: usize,
-}
-
-/// The Kubernetes node's name. A name that is too long ends in a hash instead.
-pub fn member_name(node: &str) -> String {
-    if node.len() <= MAX_NAME_BYTES {
-        return node.to_owned();
+/// The name of a Kubernetes node's member. A name that is too long ends in a hash instead.
+pub fn member_name(node: &str, role: Role) -> String {
+    let name = if role == Role::Node {
+        node.to_owned()
+    } else {
+        format!("{node}-witness")
+    };
+    if name.len() <= MAX_NAME_BYTES {
+        return name;
     }
-    let [a, b, c, d, ..] = proto_tls::tls::sha256(node.as_bytes());
-    let start: String = node.chars().take(MAX_NAME_BYTES - 9).collect();
-    format!("{start}-{:08x}", u32::from_be_bytes([a, b, c, d]))
+    let start: String = name.chars().take(MAX_NAME_BYTES - 9).collect();
+    format!("{start}-{}", short_hash(&name))
 }
 
-/// Whether a pod with the specification `pod` fits the Node object `node`.
-pub fn is_eligible(node: &Value, pod: &Value) -> bool {
-    let labels = &node["metadata"]["labels"];
-    let mut selector = pod["nodeSelector"].as_object().into_iter().flatten();
-    let mut taints = items(&node["spec"]["taints"])
+pub fn short_hash(text: &str) -> String {
+    let [a, b, c, d, ..] = proto_tls::tls::sha256(text.as_bytes());
+    format!("{:08x}", u32::from_be_bytes([a, b, c, d]))
+}
+
+/// A list field, or the empty list if it is absent.
+pub fn items(field: &Value) -> &[Value] {
+    field.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+/// A string field, or the empty string if it is absent.
+pub fn text(field: &Value) -> &str {
+    field.as_str().unwrap_or_default()
+}
+
+/// The condition `Ready` of a node or a pod, if it is true.
+pub fn ready_condition(object: &Value) -> Option<&Value> {
+    items(&object["status"]["conditions"])
         .iter()
-        .filter(|taint| taint["effect"] != "PreferNoSchedule");
-    labels[OPT_OUT_LABEL] != "false"
-        && node["spec"]["unschedulable"].as_bool() != Some(true)
-        && selector.all(|(key, value)| labels[key.as_str()] == *value)
-        && taints.all(|taint| {
-            items(&pod["tolerations"])
+        .find(|it| it["type"] == "Ready" && it["status"] == "True")
+}
+
+impl Worker {
+    pub fn parse(node: &Value, driver: &str) -> Self {
+        let annotation =
+            |name: &str| text(&node["metadata"]["annotations"][format!("{driver}/{name}")]);
+        let mut taints = items(&node["spec"]["taints"]).to_vec();
+        taints
+            .retain(|taint| taint["effect"] != "PreferNoSchedule" && taint["key"] != CORDON_TAINT);
+        // Kubernetes' own taint follows the field with a delay.
+        if node["spec"]["unschedulable"].as_bool() == Some(true) {
+            taints.push(json!({"key": CORDON_TAINT, "effect": "NoSchedule"}));
+        }
+        Self {
+            node: text(&node["metadata"]["name"]).to_owned(),
+            is_ready: ready_condition(node).is_some(),
+            holds: match annotation(CLUSTER) {
+                "" => None,
+                NO_STATE => Some(Holds::Nothing),
+                id => Some(Holds::Cluster(id.to_owned())),
+            },
+            directories: serde_json::from_str(annotation(DIRECTORIES)).unwrap_or_default(),
+            node_address: annotation(NODE_ADDRESS).parse().ok(),
+            witness_address: annotation(WITNESS_ADDRESS).parse().ok(),
+            has_lost_witness_state: annotation(WITNESS_ADDRESS) == NO_STATE,
+            labels: node["metadata"]["labels"].clone(),
+            taints,
+        }
+    }
+
+    pub fn name(&self, role: Role) -> String {
+        member_name(&self.node, role)
+    }
+
+    pub fn address(&self, role: Role) -> Option<SocketAddr> {
+        if role == Role::Node {
+            self.node_address
+        } else {
+            self.witness_address
+        }
+    }
+
+    pub fn cluster(&self) -> Option<&String> {
+        match &self.holds {
+            Some(Holds::Cluster(id)) => Some(id),
+            _ => None,
+        }
+    }
+
+    pub fn zone(&self) -> Option<&str> {
+        self.labels[ZONE_LABEL]
+            .as_str()
+            .filter(|zone| !zone.is_empty())
+    }
+
+    pub fn is_control_plane(&self) -> bool {
+        self.labels[CONTROL_PLANE_LABEL].is_string()
+    }
+
+    pub fn is_cordoned(&self) -> bool {
+        self.taints
+            .iter()
+            .any(|taint| DRAIN_TAINTS.contains(&text(&taint["key"])))
+    }
+
+    pub fn has_opted_out(&self, role: Role) -> bool {
+        let label = if role == Role::Node {
+            STORAGE_LABEL
+        } else {
+            WITNESS_LABEL
+        };
+        self.labels[label] == "false"
+    }
+
+    /// Whether the node's labels suit a pod with the specification `pod`.
+    pub fn is_selected(&self, role: Role, pod: &Value) -> bool {
+        let mut selector = pod["nodeSelector"].as_object().into_iter().flatten();
+        !self.has_opted_out(role) && selector.all(|(key, value)| self.labels[key] == *value)
+    }
+
+    /// The taints that a pod's `tolerations` do not cover.
+    pub fn untolerated<'a>(&'a self, tolerations: &'a Value) -> impl Iterator<Item = &'a Value> {
+        self.taints.iter().filter(|taint| {
+            !items(tolerations)
                 .iter()
                 .any(|toleration| tolerates(toleration, taint))
         })
-}
+    }
 
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
+    /// Whether the node may get a new member.
+    pub fn is_eligible(&self, role: Role, pod: &Value) -> bool {
+        self.is_selected(role, pod)
+            && self.untolerated(&pod["tolerations"]).next().is_none()
+            && !self.is_cordoned()
+    }
 }
 
 fn tolerates(toleration: &Value, taint: &Value) -> bool {
@@ -75,34 +193,16 @@ fn tolerates(toleration: &Value, taint: &Value) -> bool {
         && (toleration["operator"] == "Exists" || toleration["value"] == taint["value"])
 }
 
-/// One pod for each eligible node and each member. A member on a drained or lost node thus keeps a
-/// pod that is not ready, which uses up the disruption budget. The count never falls while the
-/// members are unknown, or below the ready pods.
-pub fn wanted_pods(pods: Pods, workers: &[Worker], members: Option<&BTreeSet<String>>) -> usize {
-    let eligible = workers
-        .iter()
-        .filter(|worker| worker.is_eligible)
-        .map(|worker| &worker.name);
-    let names: BTreeSet<&String> = eligible.chain(members.into_iter().flatten()).collect();
-    let least = if members.is_some() {
-        pods.ready.min(pods.wanted)
-    } else {
-        pods.wanted
-    };
-    names.len().min(MAX_NODES).max(least)
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn node_is_eligible_if_the_scheduler_would_use_it() {
         let pod = json!({"nodeSelector": {"os": "linux"}, "tolerations": [{"key": "disks", "operator": "Exists"}]});
         let fits = |labels: Value, spec: Value| {
-            is_eligible(&json!({"metadata": {"labels": labels}, "spec": spec}), &pod)
+            let node = json!({"metadata": {"labels": labels}, "spec": spec});
+            Worker::parse(&node, "driver").is_eligible(Role::Node, &pod)
         };
         let tainted = |key: &str, effect: &str| json!({"taints": [{"key": key, "effect": effect}]});
         let linux = || json!({"os": "linux"});
@@ -119,34 +219,13 @@ mod tests {
     }
 
     #[test]
-    fn pods_follow_the_eligible_nodes_and_the_members() {
-        let count = |wanted, ready, eligible: &str, members: Option<&str>| {
-            let worker = |name: char| Worker {
-                name: name.into(),
-                is_eligible: true,
-                holds: None,
-            };
-            let workers: Vec<Worker> = eligible.chars().map(worker).collect();
-            let members: Option<BTreeSet<String>> =
-                members.map(|names| names.chars().map(String::from).collect());
-            wanted_pods(Pods { wanted, ready }, &workers, members.as_ref())
-        };
-        assert_eq!(count(1, 0, "abc", None), 3, "an installation");
-        assert_eq!(count(3, 3, "abcd", Some("abc")), 4, "a new node");
-        assert_eq!(count(3, 2, "ab", Some("abc")), 3, "a drained member");
-        assert_eq!(count(3, 0, "a", None), 3, "no quorum");
-        assert_eq!(
-            count(4, 4, "abc", Some("abc")),
-            4,
-            "a removed member whose pod is still ready"
-        );
-        assert_eq!(count(4, 3, "abc", Some("abc")), 3, "a retired member");
-    }
-
-    #[test]
     fn long_node_names_stay_distinct() {
-        let [a, b] = ["a", "b"].map(|end| member_name(&format!("{}{end}", "x".repeat(80))));
+        let [a, b] =
+            ["a", "b"].map(|end| member_name(&format!("{}{end}", "x".repeat(80)), Role::Node));
         assert!(a != b && a.len() == MAX_NAME_BYTES, "{a} {b}");
-        assert_eq!(member_name("worker-1.example"), "worker-1.example");
+        assert_eq!(
+            member_name("worker-1.example", Role::Node),
+            "worker-1.example"
+        );
     }
 }

@@ -1,0 +1,99 @@
+//! The manager gives each member a pod on its own node, and decides when that pod may stop.
+//!
+//! Every storage pod and manager pod runs `driver`, and the holder of a lease acts (`lease`). Each
+//! round reads Kubernetes (`requests`, `objects`) and md99, and joins the two (`facts`). The state
+//! machine `plan` then decides with `placement`, `stops`, `departures` and `legacy`.
+
+mod departures;
+mod driver;
+mod facts;
+mod lease;
+mod legacy;
+mod objects;
+mod placement;
+mod plan;
+mod requests;
+mod stops;
+#[cfg(test)]
+mod tests;
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use tokio::time::sleep;
+
+pub(super) use self::driver::Manager;
+pub(super) use self::placement::NODES_THAT_NEED_A_WITNESS;
+use super::ReleaseArgs;
+use super::api::Kubernetes;
+use crate::daemon::StopSignals;
+use crate::failure::{Failure, Outcome};
+use crate::setup::layout;
+
+/// `cluster kubernetes-manager`.
+#[derive(Debug, Args)]
+pub(crate) struct ManagerArgs {
+    #[command(flatten)]
+    release: ReleaseArgs,
+    /// The file that exists while this pod is ready
+    #[arg(long, value_name = "FILE")]
+    ready_file: PathBuf,
+}
+
+/// Runs until a stop signal.
+pub(crate) async fn run(args: ManagerArgs) -> Outcome {
+    let signals = StopSignals::catch()?;
+    if let Some(dir) = args.ready_file.parent() {
+        layout::make_dir(dir, 0o755)?;
+    }
+    let api = Kubernetes::new(&args.release)?;
+    let manager = Manager::new(&api, &args.release, "manager")?;
+    tokio::select! {
+        () = signals.stop() => {}
+        never = Box::pin(manager.run()) => match never {},
+        never = Box::pin(report_readiness(&api, &manager, &args)) => match never {},
+    }
+    manager.resign().await;
+    Ok(())
+}
+
+/// `cluster kubernetes-manager-probe`. Manager pods can share a host, so they listen on no port.
+pub(crate) async fn probe(ready_file: PathBuf) -> Outcome {
+    if ready_file.exists() {
+        return Ok(());
+    }
+    Err(
+        Failure::new("the storage pods are not all current and ready yet")
+            .next("see the nodes' events"),
+    )
+}
+
+async fn report_readiness(
+    api: &Kubernetes,
+    manager: &Manager<'_>,
+    args: &ManagerArgs,
+) -> Infallible {
+    loop {
+        if let Err(failure) = update_ready_file(api, manager, &args.ready_file).await {
+            tracing::warn!(%failure, "cannot check the storage pods");
+        }
+        sleep(args.release.interval()).await;
+    }
+}
+
+/// The pod turns ready at the end of a rollout, so `helm --wait` waits for the members. Until then,
+/// the Deployment also stops none of its older pods, which may be members of 0.5.0.
+async fn update_ready_file(api: &Kubernetes, manager: &Manager<'_>, file: &Path) -> Outcome {
+    // `kubectl exec` prefers a ready pod, and commands need the host's identity.
+    if requests::chart(api).await?.is_legacy() || !manager.is_on_member_host().await? {
+        return layout::remove(file);
+    }
+    if !file.exists() {
+        let memory = requests::lease(api).await?.memory;
+        if plan::is_rolled_out(&requests::survey(api).await?, &memory) {
+            layout::write(file, "")?;
+        }
+    }
+    Ok(())
+}

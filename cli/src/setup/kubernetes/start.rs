@@ -1,0 +1,118 @@
+//! Carries out `decision`, until the member runs.
+
+use std::path::PathBuf;
+
+use super::Pod;
+use super::api::{Kind, Severity};
+use super::decision::{self, Start, State, Surroundings};
+use super::worker;
+use crate::failure::{Failure, Outcome};
+use crate::setup::layout;
+
+/// Holds the uid of the last pod that found the state to be its own.
+const CHECKED_FILE: &str = "checked-by-pod";
+
+enum Progress {
+    Configured,
+    Waiting(String),
+}
+
+impl Pod {
+    /// Waits for as long as the member cannot start. Fails if the pod lacks a mount.
+    pub(super) async fn start_member(&self) -> Outcome {
+        loop {
+            match Box::pin(self.set_up()).await {
+                Ok(Progress::Configured) => break,
+                Ok(Progress::Waiting(why)) => self.wait(Severity::Normal, why).await,
+                Err(failure) => self.wait(Severity::Warning, failure.to_string()).await,
+            }
+        }
+        let mut daemons = self.daemons.borrow_mut();
+        daemons.environment = self.node_environment()?;
+        daemons.add("node", &self.config_file(), Vec::new());
+        Ok(())
+    }
+
+    fn checked_file(&self) -> PathBuf {
+        self.layout.state(self.file_name()).join(CHECKED_FILE)
+    }
+
+    fn has_checked_state(&self) -> bool {
+        proto_base::file::read_text(self.checked_file())
+            .is_ok_and(|uid| Some(uid) == self.args.pod_uid)
+    }
+
+    async fn surroundings(&self) -> Outcome<Surroundings> {
+        let api = &self.kubernetes;
+        Ok(Surroundings {
+            record: api.record().await?,
+            workers: api.workers().await?,
+            pod: api.get(Kind::PodTemplate, &api.deployment).await?["template"]["spec"].clone(),
+        })
+    }
+
+    async fn set_up(&self) -> Outcome<Progress> {
+        let state = self.state()?;
+        let around = match self.surroundings().await {
+            Err(failure) if state != State::Empty && self.has_checked_state() => {
+                tracing::warn!(%failure, "restarting without Kubernetes' API");
+                self.configure_member(None)?;
+                return Ok(Progress::Configured);
+            }
+            around => around?,
+        };
+        let Some(own) = around
+            .workers
+            .iter()
+            .find(|worker| worker.node == self.args.node)
+        else {
+            return Err(Failure::new(format!(
+                "Kubernetes has no node {}",
+                self.args.node
+            )));
+        };
+        if state == State::Empty && own.holds.is_none() && !self.args.witness {
+            self.annotate(&[(worker::CLUSTER, worker::NO_STATE.into())])
+                .await?;
+        }
+        match decision::decide(&self.name, self.args.role(), &state, &around) {
+            Start::Wait(why) => return Ok(Progress::Waiting(why)),
+            Start::Refuse(why) => return Err(Failure::new(why)),
+            Start::Discard => {
+                let dir = self.args.member_dir();
+                std::fs::remove_dir_all(&dir)
+                    .map_err(|error| Failure::path(&dir, "cannot remove", error))?;
+            }
+            Start::Create => {
+                if around.record.is_none() && !self.kubernetes.claim_founding(&self.name).await? {
+                    return Ok(Progress::Waiting(
+                        "another pod is creating the cluster".into(),
+                    ));
+                }
+                Box::pin(self.found()).await?;
+            }
+            Start::Join { token, replaced } => Box::pin(self.join(&token, replaced, own)).await?,
+            Start::Run => {}
+        }
+        let State::Member(stored) = self.state()? else {
+            return Ok(Progress::Waiting(format!("{} must join again", self.name)));
+        };
+        self.configure_member(own.zone())?;
+        self.announce(stored.cluster).await?;
+        // A member must be able to start on a full disk.
+        if let Err(failure) = self
+            .find_peers(&around.workers)
+            .and_then(|_| self.record_check())
+        {
+            tracing::warn!(%failure, "cannot update the state directory");
+        }
+        Ok(Progress::Configured)
+    }
+
+    fn record_check(&self) -> Outcome {
+        match &self.args.pod_uid {
+            Some(uid) => layout::write(&self.checked_file(), uid),
+            None => Ok(()),
+        }
+    }
+}
