@@ -5,6 +5,7 @@ use node_metadata::Command;
 use node_metadata::placement::MirrorPlan;
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::{ClusterStatus, Goal, HealingView, Job, Refusal, VolumeSpec};
+use proto_placement::growth::IfFull;
 use proto_placement::jobs;
 use proto_placement::observed::ObservedCluster;
 use proto_placement::rooms::Rooms;
@@ -15,7 +16,10 @@ use proto_placement::rooms::Rooms;
 /// The size is invalid, a pool lacks room, or the cluster or the volume's gateway is too old.
 pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, Refusal> {
     Ok(node_control::control::resize::request(
-        status, volume, size,
+        status,
+        volume,
+        size,
+        IfFull::Refuse,
     )?)
 }
 

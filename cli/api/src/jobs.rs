@@ -4,10 +4,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::page;
-use crate::values::{MirrorNumber, Name};
+use crate::values::{MirrorNumber, Name, SizeBytes};
 
-/// `waiting`: something is in the way, and `summary` says what. `done`: no work is left. Only a job on a repository
-/// can be `failed` or `cancelled`.
+/// `waiting`: something is in the way, and `summary` says what. `done`: no work is left. Only a resize or a job on a
+/// repository can be `failed`, and only the latter `cancelled`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobState {
@@ -23,7 +23,7 @@ pub enum JobState {
 pub struct Job {
     /// Such as `drain:node-4` or `flatten:db`.
     pub id: String,
-    /// `drain`, `rebalance`, `move`, `replicas`, `flatten`, `import` or `enable-tls`; on a repository `backup`, `restore`,
+    /// `drain`, `rebalance`, `move`, `replicas`, `resize`, `flatten`, `import` or `enable-tls`; on a repository `backup`, `restore`,
     /// `follow`, `verify`, `verify-repository`, `delete` or `prune`.
     pub kind: &'static str,
     pub title: String,
@@ -65,4 +65,36 @@ pub struct Move {
     pub to: String,
     /// The default is every mirror.
     pub mirror: Option<MirrorNumber>,
+}
+
+/// A volume's new size.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Resize {
+    /// A volume cannot shrink. Its present size withdraws an earlier request.
+    pub size_bytes: SizeBytes,
+    /// If true, the request fails instead of moving replicas out of pools that lack room. The default is false.
+    pub no_move: Option<bool>,
+}
+
+/// What a resize would do.
+#[derive(Serialize, ToSchema)]
+pub struct ResizePlan {
+    pub previous_bytes: u64,
+    pub size_bytes: u64,
+    pub moves: Vec<ResizeMove>,
+    /// The volumes in the trash that may be purged for the room. A provisioner sees only its own.
+    pub may_purge: Vec<String>,
+}
+
+/// A replica that must move before its volume grows.
+#[derive(Serialize, ToSchema)]
+pub struct ResizeMove {
+    pub mirror: usize,
+    /// `NODE/POOL`.
+    pub from: String,
+    /// `NODE/POOL`.
+    pub to: String,
+    /// The replica's present size. Only its written regions are copied.
+    pub size_bytes: u64,
 }

@@ -81,6 +81,17 @@ impl Estimator for SchedulerEstimator {
         Some(remaining(&parts, goals.len()))
     }
 
+    fn of_resize(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Remaining {
+        let facts = ObservedCluster::of(status);
+        let mut left = remaining(&[progress::of_resize(status, &facts, volume)], 1);
+        if volume.resize.target.is_some() {
+            left.summary = "extending the storage".to_owned();
+        } else if left.replicas == 0 {
+            left.summary = "waiting for the nodes to free the old replicas".to_owned();
+        }
+        left
+    }
+
     fn of_replica_count(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Remaining {
         let facts = ObservedCluster::of(status);
         let is_unfinished = |mirror: &&MirrorInfo| {

@@ -68,6 +68,16 @@ pub fn words(step: &NextStep) -> String {
             "check `cluster status`; the volume grows when they answer, unless you withdraw the request with \
              `cluster resize-volume {volume} --size {size_bytes}`"
         ),
+        AwaitMoves { volume } => {
+            format!("the volume then grows by itself; `cluster list-jobs` shows the progress of resize:{volume}")
+        }
+        Widen { volume, .. } => format!(
+            "choose a smaller --size, or add a pool; or spread a copy over more pools with `cluster create-snapshot {volume}@wide`, \
+             `cluster clone-volume {volume}@wide NEW --stripes N --size SIZE` and `cluster flatten-volume NEW`"
+        ),
+        ResizeAsAdmin { volume } => {
+            format!("an admin must look up the cause with `cluster events`, and run `cluster resize-volume {volume}`")
+        }
         Drain { node, pool: None } => format!("move them with `cluster drain-node {node}`"),
         Drain { node, pool: Some(pool) } => format!("move them with `cluster drain-pool {node} {pool}`"),
         EndMaintenance { node } => format!("run `cluster maintenance {node} off` first"),

@@ -17,7 +17,7 @@ use crate::render;
 pub(crate) enum Verb {
     /// List drains, moves, imports and other long work, and the recent jobs on repositories
     ListJobs(ListArgs),
-    /// Stop a drain, a move, a rebalance or a job on a repository
+    /// Stop a drain, a move, a rebalance, a resize or a job on a repository
     CancelJob(CancelArgs),
 }
 

@@ -5,6 +5,7 @@ use proto_cluster::cluster::{Pool, Refused, is_library_client};
 use proto_cluster::level::FeatureLevel;
 
 use super::state::healing::HealingCommand;
+use super::state::resize::ResizeCommand;
 use super::state::security::SecurityCommand;
 use super::{Command, Metadata};
 
@@ -63,6 +64,8 @@ impl Command {
             {
                 FeatureLevel::BACKGROUND_SHARE
             }
+            Self::Healing(HealingCommand::StepResize { .. })
+            | Self::Resize(ResizeCommand::Want { .. }) => FeatureLevel::RESIZE_MOVES,
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(command) => command.needed_level(),
             Self::Security(SecurityCommand::Rotation(_)) => FeatureLevel::CA_ROTATION,

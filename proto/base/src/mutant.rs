@@ -174,6 +174,7 @@ mutants! {
     ActOnOldNews: "R12", "control/core", "a node creates replicas from its log before confirming that the log is current";
     Shrinks: "R13", "metadata/state/resize", "a volume may be given a smaller size";
     SizeBeforeStorage: "R13", "metadata/state/resize", "the size is committed before any replica has the storage";
+    GrowsBeforeMoves: "R13", "healing/scheduler/resizes", "the storage is extended before the replicas have left their full pools";
     GrowWithoutDrain: "R13", "replica/growth", "a replica's storage grows while disk operations are in flight";
     GrowWithoutFlush: "R13", "replica/growth", "a replica's storage grows before its writes are flushed";
     ReturnsSmall: "R13", "mirror/coordinator", "a replica that missed a resize is not grown when it returns";

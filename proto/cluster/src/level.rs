@@ -121,6 +121,8 @@ impl FeatureLevel {
     pub const REPOSITORY_EVIDENCE: Self = Self(6);
     /// The setting for the share of background work.
     pub const BACKGROUND_SHARE: Self = Self(6);
+    /// A resize moves the replicas whose pools lack room.
+    pub const RESIZE_MOVES: Self = Self(6);
     /// Muted findings, a notifier's CA and heartbeat, and the causes of a disk's failure.
     pub const FINDING_EVIDENCE: Self = Self(6);
 
@@ -249,7 +251,7 @@ impl VolumeInfo {
             return FeatureLevel::LIBRARY_SESSIONS;
         }
         // An older gateway would neither learn of a new size nor grow a replica.
-        if self.resize.grown || self.resize.target.is_some() {
+        if self.resize.grown || self.resize.requested().is_some() {
             return FeatureLevel::HEALING;
         }
         if self.access.restricted {

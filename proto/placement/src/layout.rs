@@ -7,7 +7,8 @@ use proto_base::id::{MirrorId, NodeId};
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
-use crate::rooms::{Room, is_charged, is_thick, new_area_bytes, rooms};
+use crate::demand::reservations;
+use crate::rooms::{Room, is_charged, is_thick, new_area_bytes, unreserved_rooms};
 
 /// A node and one of its pools.
 pub type Spot = (NodeId, String);
@@ -31,6 +32,8 @@ struct PoolUse<'a> {
     pool: &'a Pool,
     fill: Fill,
     room: Room,
+    /// The part of the room that resizes have reserved.
+    reserved_bytes: u64,
     class: PoolClass,
     has_problems: bool,
 }
@@ -58,10 +61,6 @@ impl PoolUse<'_> {
         } else {
             0
         }
-    }
-
-    fn fits(&self, volume: Option<&VolumeInfo>, mirror: &MirrorInfo) -> bool {
-        self.room.bytes >= self.cost(volume, mirror) && self.pool.free >= self.area_bytes(volume)
     }
 }
 
@@ -95,6 +94,8 @@ pub struct Layout<'a> {
     pub classes: PoolClasses<'a>,
     /// The class that each mirror belongs in, unless that is [`PoolClass::Auto`].
     homes: BTreeMap<MirrorId, Home>,
+    /// New replicas may take the room that resizes have reserved.
+    pub(crate) takes_reserved: bool,
 }
 
 /// The mirror as it will be after its change.
@@ -142,8 +143,10 @@ impl<'a> Layout<'a> {
             layered,
             classes,
             homes,
+            takes_reserved: false,
         };
-        let rooms = rooms(view);
+        let rooms = unreserved_rooms(view, view.volumes.iter());
+        let reserved = reservations(view, view.volumes.iter());
         for pool in view
             .pools
             .iter()
@@ -162,6 +165,10 @@ impl<'a> Layout<'a> {
                     capacity: pool.capacity,
                 },
                 room: rooms[&pool.node][&pool.name],
+                reserved_bytes: reserved
+                    .get(&(pool.node, pool.name.clone()))
+                    .copied()
+                    .unwrap_or(0),
                 class: view.pool_class(pool),
                 has_problems: detail
                     .is_some_and(|detail| detail.on_failing_disk || !detail.problems.is_empty()),
@@ -185,6 +192,24 @@ impl<'a> Layout<'a> {
             }
         }
         layout
+    }
+
+    /// Runs a search that may take the room that resizes have reserved.
+    pub fn with_reserved<T>(&mut self, search: impl FnOnce(&Self) -> T) -> T {
+        let before = std::mem::replace(&mut self.takes_reserved, true);
+        let found = search(self);
+        self.takes_reserved = before;
+        found
+    }
+
+    fn fits(&self, pool: &PoolUse, volume: Option<&VolumeInfo>, mirror: &MirrorInfo) -> bool {
+        let reserved = if self.takes_reserved {
+            0
+        } else {
+            pool.reserved_bytes
+        };
+        pool.room.bytes.saturating_sub(reserved) >= pool.cost(volume, mirror)
+            && pool.pool.free >= pool.area_bytes(volume)
     }
 
     fn pool_mut(&mut self, node: NodeId, pool: &str) -> Option<&mut PoolUse<'a>> {
@@ -288,7 +313,7 @@ impl<'a> Layout<'a> {
             let stays = leaving.filter(|leaving| leaving.node == node);
             let fitting = pools
                 .iter()
-                .filter(|(name, pool)| pool.fits(volume, mirror) && allowed(node, name));
+                .filter(|(name, pool)| self.fits(pool, volume, mirror) && allowed(node, name));
             let (name, pool) = fitting.min_by_key(|(_, pool)| {
                 (
                     home.distance(pool.class),

@@ -8,9 +8,13 @@
 //! - [`layout`]: how full the pools are, and where a replica fits best;
 //! - [`needs`]: the change that each mirror needs next;
 //! - [`rebalance`]: the moves that even out the cluster;
+//! - `demand`: the room that a growing volume reserves;
+//! - [`growth`]: the moves that make room for a resize;
 //! - [`jobs`]: whether an operator's request can be met;
 //! - [`progress`]: how far a job has come, and what it waits for.
 
+mod demand;
+pub mod growth;
 pub mod jobs;
 pub mod layout;
 pub mod needs;

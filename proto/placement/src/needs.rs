@@ -30,6 +30,8 @@ pub enum Addition<'a> {
     InPlace,
     /// In the class that the volume asks for.
     InClass,
+    /// In the room that the volume's resize has reserved.
+    ForResize(&'a ResizeMove),
 }
 
 /// The needs of a mirror without a change, most urgent first. The scheduler plans the first one
@@ -101,6 +103,14 @@ pub fn of_mirror<'a>(
             .filter(|replica| is_subject(goal, replica));
         needs.extend(subjects.map(|replica| need(cause, Some(replica), Addition::For(goal))));
     }
+    needs.extend(volume.resize.moves().iter().find_map(|planned| {
+        let replica = mirror.replica(planned.replica)?;
+        Some(need(
+            Cause::Move,
+            Some(replica),
+            Addition::ForResize(planned),
+        ))
+    }));
     let misplaced = mirror
         .replicas
         .iter()
@@ -123,6 +133,8 @@ pub fn class_move_obstacle(
         Some(format!(
             "a mirror of {MAX_REPLICAS} replicas has no room for another"
         ))
+    } else if volume.resize.wanted.is_some() {
+        Some("the volume's resize goes first".to_owned())
     } else if !cluster.takes_replicas(replica.node) {
         Some(format!("{} is down or in maintenance", node()))
     } else if cluster.presence(volume, mirror, replica) != Presence::InSync {
@@ -173,6 +185,11 @@ fn dispensability(
             .jobs
             .iter()
             .any(|job| is_subject(&job.goal, replica)),
+        volume
+            .resize
+            .moves()
+            .iter()
+            .any(|planned| planned.replica == replica.id),
         layout.classes.is_misplaced(volume, replica),
         layout.neighbours(mirror, None, replica.node),
         layout.node_fill(replica.node, &replica.pool).with(0),
@@ -242,7 +259,9 @@ pub fn should_end(
                 && cluster.view.member(leaving.node).is_some()
         }
         Cause::Move => {
-            !goals.any(is_this_move) && !enters_class(cluster.view, volume, leaving, added)
+            !goals.any(is_this_move)
+                && !enters_class(cluster.view, volume, leaving, added)
+                && volume.resize.running_move(mirror).is_none()
         }
         Cause::Drain => goals.all(|goal| matches!(goal, Goal::Move { .. })),
         Cause::Rebalance => healing.jobs.iter().all(|job| job.goal != Goal::Rebalance),

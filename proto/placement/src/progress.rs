@@ -223,6 +223,42 @@ pub fn of_class(
     }
 }
 
+/// The progress of the moves that make room for the volume's resize.
+pub fn of_resize(
+    status: &ClusterStatus,
+    cluster: &ObservedCluster,
+    volume: &VolumeInfo,
+) -> Progress {
+    let moves = volume.resize.moves();
+    let unusable = moves.iter().find(|planned| {
+        let mut mirrors = volume.mirrors.iter();
+        !cluster.takes_replicas(planned.node)
+            && mirrors.any(|it| it.replica(planned.replica).is_some())
+    });
+    let mut parts = Vec::new();
+    for mirror in &volume.mirrors {
+        for planned in moves
+            .iter()
+            .filter(|it| mirror.replica(it.replica).is_some())
+        {
+            let mut part = of_change(status, cluster, volume, mirror);
+            if volume.resize.running_move(mirror) != Some(planned) {
+                part.done = 0.0;
+                if let Some(unusable) = unusable {
+                    let node = name(cluster.view, unusable.node);
+                    part.waits = Some(format!("{node} is down or in maintenance"));
+                }
+            }
+            parts.push(part);
+        }
+    }
+    // Each estimate covers only one copy, and the others follow it.
+    Progress {
+        eta_ms: None,
+        ..Progress::of_parts(&parts, moves.len())
+    }
+}
+
 /// Why a mirror without a change will not regain its redundancy by itself, if something is in the
 /// way. `None` also if it has all its replicas.
 pub fn rebuild_obstacle(
@@ -240,12 +276,8 @@ pub fn rebuild_obstacle(
         return None;
     }
     cluster.obstacle(volume, mirror).or_else(|| {
-        let target = Layout::new(cluster.view, |node, _| cluster.takes_replicas(node)).target(
-            mirror,
-            absent,
-            |_, _| true,
-        );
-        target
+        Layout::new(cluster.view, |node, _| cluster.takes_replicas(node))
+            .with_reserved(|layout| layout.target(mirror, absent, |_, _| true))
             .is_none()
             .then(|| "no other node has room".to_owned())
     })

@@ -41,7 +41,9 @@ enum Scope {
 /// Nodes in maintenance neither give nor take replicas.
 pub fn plan(view: &ClusterView, most: usize) -> Vec<PlannedMove> {
     let mut layout = Layout::new(view, |node, _| !view.healing.maintenance.contains(&node));
-    let movable = mirrors(view).map(|(volume, mirror)| {
+    // A move could undo the room that a resize has made.
+    let movable = mirrors(view).filter(|(volume, _)| volume.resize.wanted.is_none());
+    let movable = movable.map(|(volume, mirror)| {
         (
             volume.id,
             projected(mirror),

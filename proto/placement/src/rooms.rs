@@ -7,6 +7,8 @@ use proto_base::limits::BLOCK_SIZE;
 use proto_base::pool::footprint::container_bytes;
 use proto_cluster::cluster::{ClusterView, Pool, ReplicaInfo, VolumeInfo};
 
+use crate::demand::reservations;
+
 /// Largest chunk size, in bytes. An initiator's request does not usefully span more.
 pub const MAX_CHUNK: u32 = 16 << 20;
 /// The free space that a replica needs for its first snapshot area, in a directory and on LVM.
@@ -39,14 +41,29 @@ impl Room {
     }
 }
 
-/// The pools' capacities less the cost of the replicas placed there. A closed or drained pool has
-/// no room.
+/// The pools' capacities less the cost of the replicas placed there, and less the room that resizes
+/// have reserved. A closed or drained pool has no room.
 pub fn rooms(view: &ClusterView) -> Rooms {
     rooms_beside(view, view.volumes.iter())
 }
 
 /// Like [`rooms`], with `volumes` in place of the view's own.
 pub fn rooms_beside<'a>(
+    view: &ClusterView,
+    volumes: impl Iterator<Item = &'a VolumeInfo>,
+) -> Rooms {
+    let volumes: Vec<&VolumeInfo> = volumes.collect();
+    let mut rooms = unreserved_rooms(view, volumes.iter().copied());
+    for ((node, pool), bytes) in reservations(view, volumes.into_iter()) {
+        if let Some(room) = rooms.get_mut(&node).and_then(|pools| pools.get_mut(&pool)) {
+            room.bytes = room.bytes.saturating_sub(bytes);
+        }
+    }
+    rooms
+}
+
+/// Like [`rooms_beside`], as if no resize had reserved room.
+pub(crate) fn unreserved_rooms<'a>(
     view: &ClusterView,
     volumes: impl Iterator<Item = &'a VolumeInfo>,
 ) -> Rooms {

@@ -1,5 +1,7 @@
 //! Growing a volume while it is served.
 
+pub mod moves;
+
 use bytes::Bytes;
 use cli::load::{Load, LoadSpec};
 use client::initiator::{Command, Options, Session};

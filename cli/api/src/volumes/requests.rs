@@ -156,7 +156,8 @@ pub struct NewClone {
 #[derive(Default, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeChange {
-    /// A volume cannot shrink.
+    /// A volume cannot shrink. If replicas must move for more than 5 s, the answer is `timed-out` with the reason `busy`, and
+    /// the job `resize:VOLUME` continues.
     pub size_bytes: Option<SizeBytes>,
     /// The job `replicas:VOLUME` then adds or removes replicas.
     pub replicas: Option<ReplicaCount>,

@@ -25,6 +25,7 @@ pub mod overview;
 pub mod pools;
 mod replicas;
 mod report;
+mod resize;
 mod risks;
 mod security;
 pub mod snapshots;

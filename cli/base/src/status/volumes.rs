@@ -62,6 +62,7 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
     report.resting_on(&source, |report| add_replicas(status, volume, report));
     snapshots::add_volume(status, volume, report);
     super::flattening::add_volume(status, volume, report);
+    super::resize::add_volume(status, volume, report);
     backups::add_volume(status, volume, report);
 }
 

@@ -8,7 +8,7 @@ pub(super) fn words(step: &NextStep) -> String {
 
     let operator = |task: &str| format!("md99's operator must {task}");
     match step {
-        Retry | AwaitClose | AwaitResize { .. } | AwaitRestore { .. } | AwaitJob { .. } => {
+        Retry | AwaitClose | AwaitResize { .. } | AwaitMoves { .. } | AwaitRestore { .. } | AwaitJob { .. } => {
             "Kubernetes will try again".into()
         }
         AwaitLock => "Kubernetes keeps trying, and succeeds once the lock has ended".into(),
@@ -36,6 +36,9 @@ pub(super) fn words(step: &NextStep) -> String {
         AddNodes { replicas: None } | MakeRoom { .. } => {
             "lower the class's parameter replicas, or ask md99's operator to add a node".into()
         }
+        Widen { .. } => "request less storage, ask md99's operator to add a pool, or restore a VolumeSnapshot \
+                         with a StorageClass that has a higher parameter stripes"
+            .into(),
         UseMoreStripes => "use a StorageClass with a higher parameter stripes".into(),
         UseFewerStripes => "use a StorageClass with a lower parameter stripes".into(),
         UseLargerSize => "request at least the size of the claim's dataSource".into(),
@@ -52,6 +55,7 @@ pub(super) fn words(step: &NextStep) -> String {
         FinishUpgrade => operator("upgrade every member, and then finish the upgrade"),
         UpgradeGateway { gateway } => operator(&format!("upgrade {gateway}")),
         UpgradeVolume { volume } => operator(&format!("upgrade the replicas of volume {volume}")),
+        ResizeAsAdmin { volume } => operator(&format!("remove the cause, and resize volume {volume}")),
         Flatten { volume } => operator(&format!("flatten volume {volume}")),
         Unprotect { volume } => operator(&format!("turn off the protection of volume {volume}")),
         Promote { volume } | FinishDemotion { volume } => operator(&format!("promote volume {volume}")),

@@ -122,7 +122,7 @@ impl Controller {
             ..VolumeChange::default()
         };
         // With an equal size, this waits until the gateways present the size that an earlier call
-        // has committed.
+        // has committed. While replicas move for the size, it fails with a code that is retried.
         self.api.change_volume(name, &change).await?;
         tracing::info!(volume = name, bytes = size_bytes, "volume expanded");
         // A raw block device needs a rescan too.

@@ -74,6 +74,13 @@ pub(super) fn words(step: &NextStep) -> String {
         AwaitResize { volume, .. } => {
             format!("the volume grows when they answer; GET /api/v1/volumes/{volume} shows its size")
         }
+        AwaitMoves { volume } => {
+            format!("the volume then grows by itself; GET /api/v1/jobs/resize:{volume} shows the progress")
+        }
+        Widen { .. } => "ask for a smaller size, have the operator add a pool, or clone a snapshot with more stripes \
+                         and flatten the clone"
+            .into(),
+        ResizeAsAdmin { volume } => format!("an admin must remove the cause, and resize volume {volume}"),
         Drain { node, .. } => format!("POST /api/v1/nodes/{node}/drain moves them"),
         EndMaintenance { node } => format!("first set enabled to false with PUT /api/v1/nodes/{node}/maintenance"),
 

@@ -239,7 +239,7 @@ impl From<&Explanation> for Error {
                 place,
                 wanted,
                 available,
-            } => {
+            } if explanation.bare_cause.is_none() => {
                 format!(
                     "{place} has {} left, and {} are needed there",
                     size::show(*available),

@@ -12,7 +12,7 @@ use super::error::require_level;
 use super::state::{self, Owner, is_member_up};
 use super::{Admin, Error, ErrorKind, Operation, Result, Step};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait at the end for nodes to free the old replicas, and for owners to report the new
 /// ones.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,6 +77,9 @@ pub trait Estimator: Sync {
 
     /// The work left until every mirror has the number of replicas that the volume asks for.
     fn of_replica_count(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Remaining;
+
+    /// The moves left until the volume has room for the size that it waits for.
+    fn of_resize(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Remaining;
 }
 
 /// The result of [`Admin::cancel_jobs`].

@@ -96,7 +96,7 @@ pub use self::recover_cluster::{
     Findings, PlannedRecovery, RecoverCluster, Recovery, RecoveryPlanner, Reseed, Survivor,
 };
 pub use self::repeat::{Ensured, create_unless_found};
-pub use self::resize::{NewSize, Resized};
+pub use self::resize::{NewSize, ResizeCopy, ResizePlan, Resized, StartedResize};
 pub use self::snapshots::{
     CloneVolume, CreateSnapshot, ListedSnapshot, NewName, PlannedClone, PlannedSnapshot,
     SnapshotName,

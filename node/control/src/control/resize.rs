@@ -1,24 +1,25 @@
 //! The leader's checks before a volume grows.
 
-use std::collections::BTreeMap;
-
 use node_metadata::Command;
 use node_metadata::state::resize::{ResizeCommand, check_size};
-use proto_base::id::{NodeId, VolumeId};
-use proto_base::limits::BLOCK_SIZE;
-use proto_base::pool::footprint::container_bytes;
+use proto_base::id::VolumeId;
 use proto_cluster::cluster::{
-    ClusterStatus, ClusterView, Refusal, Refused, VolumeInfo, VolumeResize,
+    ApiToken, ClusterStatus, ClusterView, Refused, VolumeInfo, VolumeResize, first_area_charge,
 };
 use proto_cluster::level::FeatureLevel;
-use proto_placement::rooms::{is_charged, rooms};
-use proto_placement::shortage::{trash_in_pool, with_empty_trash};
+use proto_placement::growth::{self, GrowthPlan, IfFull};
+use proto_placement::observed::ObservedCluster;
 
 /// The command that asks for `size` bytes, if the cluster can provide them.
 ///
 /// # Errors
 /// The size is invalid, a pool lacks room, or the cluster or the volume's gateway is too old.
-pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, Refused> {
+pub fn request(
+    status: &ClusterStatus,
+    volume: VolumeId,
+    size: u64,
+    if_full: IfFull,
+) -> Result<Command, Refused> {
     status
         .view
         .feature_level
@@ -29,7 +30,6 @@ pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Co
         .filter(|volume| volume.resize.target != Some(size))
     {
         check_size(volume, size)?;
-        check_room(&status.view, volume, size)?;
         let grown = VolumeInfo {
             resize: VolumeResize {
                 grown: true,
@@ -49,6 +49,15 @@ pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Co
                 .iter()
                 .try_for_each(|software| grown.check_gateway(&gateway.name, software))?;
         }
+        let cluster = ObservedCluster::of(status);
+        if let GrowthPlan::AfterMoves(moves) = growth::plan(&cluster, volume, size, if_full)? {
+            return Ok(Command::Resize(ResizeCommand::Want {
+                volume: volume.id,
+                size,
+                moves,
+                unix_ms: status.now_unix_ms,
+            }));
+        }
     }
     let absent = status
         .members
@@ -63,94 +72,24 @@ pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Co
     }))
 }
 
-/// The entries of the trash that keep the volume from growing to `size` bytes, oldest first.
-pub fn trash_in_way(view: &ClusterView, volume: VolumeId, size: u64) -> Vec<VolumeId> {
-    let Some(volume) = view.volume(volume) else {
-        return Vec::new();
-    };
-    match first_lack(view, volume, size) {
-        Some(lack) if first_lack(&with_empty_trash(view), volume, size).is_none() => {
-            trash_in_pool(view, lack.node, &lack.pool, 0)
-        }
-        _ => Vec::new(),
-    }
-}
-
-/// A pool that has too little room.
-struct Lack {
-    node: NodeId,
-    pool: String,
-    wanted: u64,
-    available: u64,
-}
-
-fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), Refused> {
-    let Some(Lack {
-        node,
-        pool,
-        wanted,
-        available,
-    }) = first_lack(view, volume, size)
-    else {
-        return Ok(());
-    };
-    let node = view
-        .member(node)
-        .map_or_else(|| node.to_string(), |member| member.name.clone());
-    Err(Refusal::NoSpace {
-        place: format!("pool {pool} of {node}"),
-        wanted,
-        available,
-    }
-    .into())
-}
-
-/// A failed pool has no room, but does not hold up the resize unless it has an in-sync replica.
-fn first_lack(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Option<Lack> {
-    let rooms = rooms(view);
-    let mut needs = BTreeMap::new();
-    for (mirror, new) in volume.mirrors_at(size) {
-        for replica in &mirror.replicas {
-            let pool = view
-                .pools
-                .iter()
-                .find(|pool| (pool.node, &pool.name) == (replica.node, &replica.pool));
-            let Some((pool, detail)) =
-                pool.map(|pool| (pool, pool.detail.clone().unwrap_or_default()))
-            else {
-                continue;
-            };
-            if (detail.closed || pool.capacity == 0)
-                && !mirror.in_sync.members.contains(&replica.id)
-            {
-                continue;
-            }
-            if !is_charged(volume, pool) {
-                continue;
-            }
-            let cost =
-                |size| container_bytes(size / BLOCK_SIZE).next_multiple_of(detail.extent_bytes);
-            *needs.entry((pool.node, &pool.name)).or_insert(0) += match detail.extent_bytes {
-                0 => new.saturating_sub(mirror.size),
-                // A failed resize may have left the logical volume extended.
-                _ => cost(new)
-                    .saturating_sub(cost(volume.storage_of(mirror, replica.id).max(mirror.size))),
-            };
-        }
-    }
-    for ((node, pool), wanted) in needs {
-        let available = rooms
-            .get(&node)
-            .and_then(|pools| pools.get(pool))
-            .map_or(0, |room| room.bytes);
-        if wanted > available {
-            return Some(Lack {
-                node,
-                pool: pool.clone(),
-                wanted,
-                available,
-            });
-        }
-    }
-    None
+/// Whether a provisioner's request may purge the trash. That happens before raft checks the token,
+/// and a request that raft then refuses must not cost a volume.
+pub fn may_purge(view: &ClusterView, token: &ApiToken, volume: &VolumeInfo, size: u64) -> bool {
+    let volumes = &view.volumes;
+    let first_area = first_area_charge(&view.pools);
+    let added_bytes = size.saturating_sub(volume.quota_bytes());
+    let used_bytes = token.used_bytes(volumes).saturating_add(added_bytes);
+    let growth = token.tenancy.growth(volume, first_area, &|grown| {
+        grown.resize.target = Some(size)
+    });
+    let charged_bytes = token
+        .pool_use(volumes, first_area)
+        .charged_bytes
+        .saturating_add(growth);
+    token.volumes.contains(&volume.id)
+        && !volume.resize.is_out_of_attempts(size)
+        && token.quota_bytes.is_none_or(|quota| used_bytes <= quota)
+        && token
+            .pool_quota_bytes(volumes)
+            .is_none_or(|quota| charged_bytes <= quota)
 }

@@ -167,9 +167,10 @@ impl Names<'_> {
             Command::ChangeOptions { volume, change } => {
                 self.volume(volume, format!("changed {{}}: {}", settings(change)))
             }
-            Command::Resize(ResizeCommand::Request { volume, size, .. }) => {
-                self.volume(volume, format!("asked to resize {{}} to {}", show(*size)))
-            }
+            Command::Resize(
+                ResizeCommand::Request { volume, size, .. }
+                | ResizeCommand::Want { volume, size, .. },
+            ) => self.volume(volume, format!("asked to resize {{}} to {}", show(*size))),
             Command::Access(
                 AccessCommand::Allow { volume, entry } | AccessCommand::AllowSole { volume, entry },
             ) => {

@@ -91,6 +91,7 @@ pub(super) fn between(old: &ClusterView, new: &ClusterView) -> Vec<Change> {
             session(before, volume),
             partner(before, volume),
             scrub(before, volume),
+            resize(before, volume),
         ]
         .into_iter()
         .flatten();
@@ -207,6 +208,20 @@ fn pools<'a>(
             ..event.of_node(&node)
         })
     })
+}
+
+/// The end of a resize that ran in the background.
+fn resize(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
+    let wanted = old.resize.wanted.as_ref()?;
+    let name = &new.name;
+    let size = proto_base::size::show(wanted.size);
+    if new.size == wanted.size {
+        let message = format!("volume {name} grew to {size}");
+        return Some(ClusterEvent::new(Info, EventKind::Repair, message));
+    }
+    let why = new.resize.failure.as_ref()?;
+    let message = format!("volume {name} did not grow to {size}: {why}");
+    Some(ClusterEvent::new(Warning, EventKind::Repair, message).because(ReasonCode::ResizeFailed))
 }
 
 /// Hosts have no path to a new partner until they connect to it.

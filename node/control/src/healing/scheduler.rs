@@ -4,6 +4,7 @@
 //! the old one stopped, except that it times absences from the start.
 
 mod creation;
+mod resizes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,7 @@ use proto_placement::{jobs, rebalance};
 use uuid::Uuid;
 
 use self::creation::Creations;
+use self::resizes::Resizes;
 use super::upkeep::{Caretakers, schedule_scrubs};
 
 /// Most copies at once that read from or write to one node. Further changes wait, but never for one
@@ -48,6 +50,7 @@ pub struct Scheduler {
     avoid_until: BTreeMap<Spot, u64>,
     caretakers: Caretakers,
     creations: Creations,
+    resizes: Resizes,
 }
 
 impl Scheduler {
@@ -66,6 +69,8 @@ impl Scheduler {
         self.avoid_until.retain(|_, until| now_ms < *until);
         self.creations.step(now_ms, cluster, &mut out);
         self.end_changes(now_ms, cluster, &mut out);
+        self.resizes
+            .step(now_ms, cluster, &self.avoid_until, &mut out);
         let has_rebalance = cluster
             .view
             .healing
@@ -101,20 +106,20 @@ impl Scheduler {
         let is_usable = |node: NodeId, pool: &str| {
             cluster.takes_replicas(node) && !self.avoid_until.contains_key(&(node, pool.to_owned()))
         };
-        let layout = Layout::new(view, is_usable);
+        let mut layout = Layout::new(view, is_usable);
         let mut needs = self.needs(cluster, &layout, Vec::new());
         needs.retain(|need| {
             let can_copy = !need.volume.lifecycle.reclaimable
                 && !cluster.copies(need.volume, need.mirror).is_empty();
-            can_copy && !matches!(need.add, Addition::None) && target(&layout, need).is_none()
+            can_copy && !matches!(need.add, Addition::None) && target(&mut layout, need).is_none()
         });
         if needs.is_empty() {
             return Vec::new();
         }
         let emptied = with_empty_trash(view);
-        let roomier = Layout::new(&emptied, is_usable);
+        let mut roomier = Layout::new(&emptied, is_usable);
         let entries = needs.iter().find_map(|need| {
-            let spot = target(&roomier, need)?;
+            let spot = target(&mut roomier, need)?;
             Some(trash_in_pool(
                 view,
                 spot.0,
@@ -245,7 +250,7 @@ impl Scheduler {
         let mut decided = BTreeSet::new();
         let mut waiting = Vec::new();
         for need in self.needs(cluster, &layout, moves) {
-            let mut spot = target(&layout, &need);
+            let mut spot = target(&mut layout, &need);
             let Need {
                 volume,
                 mirror,
@@ -253,10 +258,10 @@ impl Scheduler {
                 remove,
                 add,
             } = need;
-            if let (None, None, Some(returned)) = (&spot, remove, &returned)
+            if let (None, None, Some(returned)) = (&spot, remove, &mut returned)
                 && matches!(add, Addition::Anywhere)
             {
-                spot = returned.target(mirror, None, |_, _| true);
+                spot = returned.with_reserved(|it| it.target(mirror, None, |_, _| true));
             }
             let has_no_room = spot.is_none() && !matches!(add, Addition::None);
             if has_no_room
@@ -321,6 +326,9 @@ impl Scheduler {
                 |replica: &ReplicaInfo| self.is_lost(cluster, (volume, mirror), replica, limit_ms);
             needs.extend(needs::of_mirror(cluster, layout, volume, mirror, is_lost));
         }
+        needs.retain(|need| {
+            !matches!(need.add, Addition::ForResize(_)) || self.resizes.may_copy(need.volume.id)
+        });
         needs.extend(moves.into_iter().filter_map(|planned| {
             let volume = view.volume(planned.volume)?;
             let mirror = volume
@@ -348,14 +356,31 @@ impl Scheduler {
             } else {
                 MAX_REPLICAS
             };
-            (need.volume.lifecycle.reclaimable, urgency)
+            let turn = match (&need.add, &need.volume.resize.wanted) {
+                (Addition::ForResize(_), Some(wanted)) => wanted.sequence,
+                // A rebalance has many moves, and no user waits for their room.
+                _ if need.cause == Cause::Rebalance => u64::MAX,
+                _ => 0,
+            };
+            (need.volume.lifecycle.reclaimable, urgency, turn)
         });
         needs
     }
 }
 
-/// Where the need's new replica fits best.
-fn target(layout: &Layout, need: &Need) -> Option<Spot> {
+/// Where the need's new replica fits best. Redundancy matters more than a resize, so a repair takes
+/// reserved room if it finds no other.
+fn target(layout: &mut Layout, need: &Need) -> Option<Spot> {
+    let is_repair =
+        matches!(need.cause, Cause::Rebuild | Cause::Count) && !need.volume.lifecycle.reclaimable;
+    let spot = best_spot(layout, need);
+    if spot.is_none() && (is_repair || matches!(need.add, Addition::ForResize(_))) {
+        return layout.with_reserved(|layout| best_spot(layout, need));
+    }
+    spot
+}
+
+fn best_spot(layout: &Layout, need: &Need) -> Option<Spot> {
     let mirror = need.mirror;
     let remove = need.remove;
     match &need.add {
@@ -364,6 +389,9 @@ fn target(layout: &Layout, need: &Need) -> Option<Spot> {
         Addition::For(goal) => remove.and_then(|leaving| layout.target_for(goal, mirror, leaving)),
         Addition::InPlace => remove.and_then(|leaving| layout.target_in_place(mirror, leaving)),
         Addition::InClass => remove.and_then(|leaving| layout.target_in_class(mirror, leaving)),
+        Addition::ForResize(to) => layout.target(mirror, remove, |node, pool| {
+            node == to.node && pool == to.pool
+        }),
         Addition::At(place) => layout.target(mirror, remove, |node, pool| place.covers(node, pool)),
     }
 }

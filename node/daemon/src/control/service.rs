@@ -24,7 +24,9 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use node_control::control::core::{Reply, Request};
+use node_control::control::resize::may_purge;
 use node_metadata::Command;
+use node_metadata::state::resize::ResizeCommand;
 use proto_base::id::*;
 use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::*;
@@ -34,6 +36,8 @@ use proto_grpc::pb::admin_server::Admin;
 use proto_grpc::pb::control_server::Control;
 use proto_grpc::pb::raft_server::Raft;
 use proto_grpc::{convert, pb};
+use proto_placement::growth::{IfFull, trash_in_way};
+use proto_placement::observed::ObservedCluster;
 use proto_tls::status::to_status;
 use proto_tls::tls::{Denied, Tls, caller};
 use tokio::sync::{mpsc, oneshot};
@@ -167,16 +171,20 @@ impl Services {
         status: &ClusterStatus,
         volume: VolumeId,
         size: u64,
+        if_full: IfFull,
+        provisioner: Option<&ApiToken>,
     ) -> Result<Command, Status> {
-        let planned = node_control::control::resize::request(status, volume, size);
-        if planned
-            .as_ref()
-            .is_err_and(|refused| matches!(refused.stored(), Refusal::NoSpace { .. }))
+        let planned = node_control::control::resize::request(status, volume, size, if_full);
+        let lacks_room = match &planned {
+            Ok(command) => matches!(command, Command::Resize(ResizeCommand::Want { .. })),
+            Err(refused) => matches!(refused.stored(), Refusal::NoSpace { .. }),
+        };
+        if lacks_room
+            && let Some(volume) = status.view.volume(volume)
+            && provisioner.is_none_or(|token| may_purge(&status.view, token, volume, size))
         {
-            self.ask(Request::FreeTrash(
-                node_control::control::resize::trash_in_way(&status.view, volume, size),
-            ))
-            .await?;
+            let entries = trash_in_way(&ObservedCluster::of(status), volume, size, if_full);
+            self.ask(Request::FreeTrash(entries)).await?;
         }
         planned.map_err(to_status)
     }
@@ -627,10 +635,19 @@ impl Admin for Services {
     }
 
     async fn resize_volume(&self, rpc: Rpc<pb::ResizeVolumeRequest>) -> Answer<pb::VolumeReply> {
+        let token = api_tokens::provisioner(&rpc);
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
+        let if_full = if message.may_move {
+            IfFull::Move
+        } else {
+            IfFull::Refuse
+        };
         let command = match self.ask(Request::Status).await? {
-            Reply::Status(status) => self.plan_resize(&status, volume, message.size).await?,
+            Reply::Status(status) => {
+                self.plan_resize(&status, volume, message.size, if_full, token.as_deref())
+                    .await?
+            }
             other => return Err(unexpected(&other)),
         };
         self.volume(Request::Lead(

@@ -306,7 +306,7 @@ fn correct(
     };
     volume.state = VolumeState::Ready;
     volume.recover_unix_ms = None;
-    volume.resize.target = None;
+    volume.resize.withdraw();
     volume.size = volume.size.max(size);
     let keys = &mut volume.options.encryption;
     let stored = found.keys();

@@ -11,6 +11,7 @@ use proto_cluster::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 pub use self::changes::MAX_RETIRED;
+use super::resize::{ResizeStep, count_copy};
 use super::{Answer, Change, Metadata};
 use crate::command::{LeaseVerdict, PlannedReplica};
 pub use crate::parts::healing::MAX_JOBS;
@@ -95,6 +96,13 @@ pub enum HealingCommand {
     /// Makes a new volume ready without the replicas that their nodes have not created.
     #[doc(hidden)]
     StartDegraded { volume: VolumeId },
+    /// Continues the resize that waits for moves, if it still has this sequence.
+    #[doc(hidden)]
+    StepResize {
+        volume: VolumeId,
+        sequence: u64,
+        step: ResizeStep,
+    },
 }
 
 impl Metadata {
@@ -127,6 +135,7 @@ impl Metadata {
                 cause,
             } => {
                 self.plan_change(volume, mirror, expected, add, remove, cause)?;
+                count_copy(self.volumes.get_mut(volume)?, mirror);
                 change.mark();
             }
             EndChange {
@@ -199,6 +208,11 @@ impl Metadata {
                 self.relocate(volume, mirror, from, to)?;
                 change.mark();
             }
+            StepResize {
+                volume,
+                sequence,
+                step,
+            } => self.step_resize(volume, sequence, step, change)?,
             StartDegraded { volume } => {
                 self.start_degraded(volume)?;
                 change.mark();

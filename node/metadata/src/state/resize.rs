@@ -1,5 +1,7 @@
 //! Commands that grow a volume. The size changes in one entry, once the in-sync replicas have the
-//! storage for it.
+//! storage for it. `wanted` has the steps before that, if replicas must move.
+
+mod wanted;
 
 use proto_base::id::*;
 use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
@@ -7,6 +9,9 @@ use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::*;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::wanted::ResizeStep;
+pub(super) use self::wanted::count_copy;
 use super::{Answer, Change, MAX_REASON, Metadata};
 use crate::snapshot::BadSnapshot;
 
@@ -28,6 +33,15 @@ pub enum ResizeCommand {
         bytes: u64,
         failure: Option<String>,
     },
+    /// Asks for a size for which the scheduler must first make these moves. A repeat changes
+    /// nothing.
+    #[doc(hidden)]
+    Want {
+        volume: VolumeId,
+        size: u64,
+        moves: Vec<ResizeMove>,
+        unix_ms: u64,
+    },
 }
 
 impl Metadata {
@@ -37,10 +51,26 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<Answer, Refused> {
         let (ResizeCommand::Request { volume: id, .. }
+        | ResizeCommand::Want { volume: id, .. }
         | ResizeCommand::Extended { volume: id, .. }) = command;
         let mut volume = self.volumes.live(id)?.clone();
         match command {
             ResizeCommand::Request { size, absent, .. } => request(&mut volume, size, absent)?,
+            ResizeCommand::Want {
+                size,
+                moves,
+                unix_ms,
+                ..
+            } => {
+                let request = WantedSize {
+                    size,
+                    sequence: self.applied,
+                    started_unix_ms: unix_ms,
+                    moves,
+                    copies: 0,
+                };
+                wanted::record(&mut volume, request)?;
+            }
             ResizeCommand::Extended {
                 replica,
                 bytes,
@@ -75,8 +105,9 @@ impl Metadata {
         if let Some(member) = members
             .flat_map(|mirror| &mirror.replicas)
             .find(|member| member.id == replica)
-            && volume.resize.target.take().is_some()
+            && volume.resize.target.is_some()
         {
+            volume.resize.withdraw();
             reason.truncate(reason.floor_char_boundary(MAX_REASON));
             let node = self
                 .members
@@ -88,10 +119,11 @@ impl Metadata {
 
     /// Checks this part of a decoded snapshot.
     pub(crate) fn check_resize(&self) -> Result<(), BadSnapshot> {
+        self.check_wanted_sizes()?;
         let check = |volume: &VolumeInfo| {
             volume
                 .resize
-                .target
+                .requested()
                 .map_or(Ok(()), |size| check_size(volume, size))
         };
         self.volumes
@@ -125,11 +157,15 @@ pub fn check_size(volume: &VolumeInfo, size: u64) -> Result<(), Refusal> {
     Err(Refused::from(bad).stored())
 }
 
-fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<(), Refused> {
+fn check_request(volume: &VolumeInfo, size: u64) -> Result<(), Refused> {
     if volume.state != VolumeState::Ready {
         return Err(Refused::volume(&volume.name, VolumeIs::In(volume.state)));
     }
-    check_size(volume, size)?;
+    Ok(check_size(volume, size)?)
+}
+
+fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<(), Refused> {
+    check_request(volume, size)?;
     if volume.resize.target != Some(size) && size != volume.size {
         // Storage that was extended for an earlier request may have been recreated since, so its
         // node confirms it again.
@@ -139,6 +175,10 @@ fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<()
     resize.target = (size != volume.size).then_some(size);
     resize.absent = absent;
     resize.failure = None;
+    resize.wanted.take_if(|wanted| wanted.size != size);
+    if let Some(wanted) = &mut resize.wanted {
+        wanted.moves.clear();
+    }
     Ok(())
 }
 
@@ -183,6 +223,7 @@ fn commit_if_ready(volume: &mut VolumeInfo) {
     volume.resize = VolumeResize {
         grown: true,
         storage: std::mem::take(&mut volume.resize.storage),
+        attempts: volume.resize.attempts.filter(|it| it.size > size),
         ..Default::default()
     };
 }
@@ -263,6 +304,33 @@ mod tests {
                 .unwrap()
                 .ends_with(": the disk is full")
         );
+    }
+
+    #[test]
+    fn commands_and_state_of_level_6_keep_their_stored_form() {
+        use serde_json::{Value, json};
+
+        let text = include_str!("../../../../tests/fixtures/raft-level-6-resizes.json");
+        let mut bench = Bench::ready();
+        bench.ok(Command::RaiseFeatureLevel {
+            level: FeatureLevel::RESIZE_MOVES,
+        });
+        for entry in serde_json::from_str::<Vec<Value>>(text).unwrap() {
+            let command: Command =
+                proto_cluster::json::from_stored(entry["command"].to_string().as_bytes()).unwrap();
+            bench.ok(command.clone());
+            let resize = &bench.machine.volumes[&VOLUME].resize;
+            assert_eq!(
+                json!({"level": command.needed_level(), "command": command, "resize": resize}),
+                entry
+            );
+            assert_eq!(
+                Metadata::decode(&bench.machine.encode()).unwrap(),
+                bench.machine
+            );
+        }
+        bench.machine.feature_level = FeatureLevel(5);
+        assert!(bench.machine.check_resize().is_err());
     }
 
     #[test]

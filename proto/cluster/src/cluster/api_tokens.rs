@@ -221,7 +221,7 @@ impl VolumeInfo {
         if is_free {
             0
         } else {
-            self.size.max(self.resize.target.unwrap_or(0))
+            self.size.max(self.resize.requested().unwrap_or(0))
         }
     }
 }

@@ -60,6 +60,11 @@ pub enum NextStep {
     UseLargerSize,
     /// The volume grows later, unless it is resized to its present size.
     AwaitResize { volume: String, size_bytes: u64 },
+    /// The volume grows once its replicas have moved.
+    AwaitMoves { volume: String },
+    /// Ask for at most `largest_bytes`, add a pool, or copy the volume to a wider stripe.
+    Widen { volume: String, largest_bytes: u64 },
+    ResizeAsAdmin { volume: String },
     Drain { node: String, pool: Option<String> },
     EndMaintenance { node: String },
 

@@ -119,6 +119,7 @@ words! {
         VolumeNotOpened = "volume-not-opened",
         VolumeBorrowed = "volume-borrowed",
         ImportIncomplete = "import-incomplete",
+        ResizeFailed = "resize-failed",
         LeaseLate = "lease-late",
         ThreadStalled = "thread-stalled",
         OutOfSpace = "out-of-space",

@@ -1,5 +1,7 @@
 //! Conversion of the messages in `resize.proto`.
 
+use proto_cluster::json::{from_document, to_document};
+
 use super::*;
 
 impl TryFrom<pb::VolumeResize> for VolumeResize {
@@ -9,12 +11,16 @@ impl TryFrom<pb::VolumeResize> for VolumeResize {
             .storage
             .iter()
             .map(|known| Ok((replica_id("replica", &known.replica)?, known.bytes)));
+        let wanted = (!pb.wanted.is_empty()).then(|| from_document("wanted", &pb.wanted));
+        let attempts = (!pb.attempts.is_empty()).then(|| from_document("attempts", &pb.attempts));
         Ok(Self {
             storage: storage.collect::<Checked<_>>()?,
             target: (pb.target > 0).then_some(pb.target),
             absent: pb.absent.into_iter().map(NodeId).collect(),
             failure: (!pb.failure.is_empty()).then_some(pb.failure),
             grown: pb.grown,
+            wanted: wanted.transpose()?,
+            attempts: attempts.transpose()?,
         })
     }
 }
@@ -29,6 +35,12 @@ impl From<VolumeResize> for pb::VolumeResize {
             absent: resize.absent.iter().map(|node| node.0).collect(),
             failure: resize.failure.unwrap_or_default(),
             grown: resize.grown,
+            wanted: resize.wanted.as_ref().map(to_document).unwrap_or_default(),
+            attempts: resize
+                .attempts
+                .as_ref()
+                .map(to_document)
+                .unwrap_or_default(),
             storage: resize.storage.into_iter().map(storage).collect(),
         }
     }

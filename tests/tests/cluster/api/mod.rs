@@ -5,6 +5,7 @@ mod behaviour;
 mod keys;
 mod manual;
 mod outage;
+mod resize;
 mod roles;
 mod tenants;
 

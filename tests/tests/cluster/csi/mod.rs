@@ -12,6 +12,7 @@ macro_rules! call {
 }
 
 mod controller;
+mod expansion;
 mod failures;
 mod kubernetes;
 mod moving;

@@ -1,5 +1,6 @@
 //! Starts, lists and cancels jobs.
 
+mod resize;
 mod view;
 
 use axum::Json;
@@ -27,6 +28,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(move_replicas))
         .routes(routes!(upgrade_volume))
         .routes(routes!(flatten_volume))
+        .merge(resize::routes())
 }
 
 pub(super) type Started = Answer<(StatusCode, Json<Job>)>;

@@ -19,6 +19,7 @@ pub enum JobId {
     Rebalance,
     Move(String),
     Replicas(String),
+    Resize(String),
     Flatten(String),
     /// An import that is writing to the volume, or has left it incomplete.
     Import(String),
@@ -43,6 +44,7 @@ impl JobId {
             ["rebalance"] => Self::Rebalance,
             ["move", volume] => Self::Move(volume.into()),
             ["replicas", volume] => Self::Replicas(volume.into()),
+            ["resize", volume] => Self::Resize(volume.into()),
             ["flatten", volume] => Self::Flatten(volume.into()),
             ["import", volume] => Self::Import(volume.into()),
             ["enable-tls"] => Self::EnableTls,
@@ -70,6 +72,9 @@ impl JobId {
                 .any(|mirror| is_changing_count(volume, mirror))
             {
                 ids.push(Self::Replicas(volume.name.clone()));
+            }
+            if volume.resize.requested().is_some() {
+                ids.push(Self::Resize(volume.name.clone()));
             }
             if has_import(view, volume) {
                 ids.push(Self::Import(volume.name.clone()));
@@ -119,6 +124,7 @@ impl JobId {
         match self {
             Self::Move(volume)
             | Self::Replicas(volume)
+            | Self::Resize(volume)
             | Self::Flatten(volume)
             | Self::Import(volume) => Some(volume),
             Self::Drain { .. } | Self::Rebalance | Self::EnableTls | Self::Repository(_) => None,
@@ -131,6 +137,7 @@ impl JobId {
             Self::Rebalance => "rebalance",
             Self::Move(_) => "move",
             Self::Replicas(_) => "replicas",
+            Self::Resize(_) => "resize",
             Self::Flatten(_) => "flatten",
             Self::Import(_) => "import",
             Self::EnableTls => "enable-tls",
@@ -148,6 +155,7 @@ impl JobId {
             Self::Rebalance => "rebalance".to_owned(),
             Self::Move(volume) => format!("move of volume {volume}"),
             Self::Replicas(volume) => format!("change of the replica count of volume {volume}"),
+            Self::Resize(volume) => format!("resize of volume {volume}"),
             Self::Flatten(volume) => format!("flattening of volume {volume}"),
             Self::Import(volume) => format!("import into volume {volume}"),
             Self::EnableTls => "switch to TLS".to_owned(),

@@ -13,13 +13,14 @@ mod view;
 #[cfg(test)]
 mod tests;
 
+use proto_base::id::VolumeId;
 use proto_base::text::printable;
 use proto_cluster::cluster::{BackupJob, ClusterStatus, NextStep, ObjectKind, Refusal};
 
 pub use self::id::JobId;
 pub use self::repository::{job_obstacle, job_words, restore_words};
 pub use self::view::ListedJob;
-use super::{Admin, Error, ErrorKind, JobRequest, Operation, Result, find_job};
+use super::{Admin, Error, ErrorKind, JobRequest, Operation, Result, find_job, state};
 
 /// What a cancellation does if its job is not running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +42,12 @@ impl Admin {
             match plan(&self.status().await?, id, if_ended)? {
                 Cancellation::Nothing => Ok(None),
                 Cancellation::Repository(id) => self.cancel_job(&id).await.map(Some),
+                Cancellation::Resize { volume, size_bytes } => {
+                    let withdrawn = self.control.resize_volume(volume, size_bytes).await;
+                    withdrawn
+                        .map_err(|error| Error::control(&format!("cancelling job {id}"), &error))?;
+                    Ok(None)
+                }
                 Cancellation::Scheduler(request) => self.cancel_jobs(request).await.map(|_| None),
             }
         })
@@ -53,6 +60,11 @@ enum Cancellation {
     Nothing,
     Repository(String),
     Scheduler(JobRequest),
+    /// A request for the present size.
+    Resize {
+        volume: VolumeId,
+        size_bytes: u64,
+    },
 }
 
 fn plan(status: &ClusterStatus, id: &JobId, if_ended: IfEnded) -> Result<Cancellation> {
@@ -81,6 +93,13 @@ fn plan(status: &ClusterStatus, id: &JobId, if_ended: IfEnded) -> Result<Cancell
             to: None,
             mirror: None,
         },
+        JobId::Resize(name) => {
+            let volume = state::volume(status, &name)?;
+            return Ok(Cancellation::Resize {
+                volume: volume.id,
+                size_bytes: volume.size,
+            });
+        }
         JobId::Replicas(_) => {
             return Err(refused().next("wait for its end, or set another number of replicas"));
         }

@@ -21,6 +21,10 @@ impl Estimator for OneEach {
         })
     }
 
+    fn of_resize(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Remaining {
+        self.of_replica_count(status, volume)
+    }
+
     fn of_replica_count(&self, status: &ClusterStatus, _: &VolumeInfo) -> Remaining {
         self.of_goals(status, &[Goal::Rebalance]).unwrap()
     }
@@ -96,6 +100,7 @@ fn ids_are_read_as_they_are_written() {
         "rebalance",
         "move:v",
         "replicas:v",
+        "resize:v",
         "flatten:v",
         "import:v",
         "enable-tls",

@@ -1,5 +1,7 @@
 //! Derives a job's state and progress from the cluster's status.
 
+use proto_base::size;
+use proto_base::text::printable;
 use proto_cluster::cluster::{
     BackupJob, ClusterStatus, ClusterView, Goal, Job, JobProgress, JobState, NextStep, VolumeInfo,
     short_id,
@@ -18,8 +20,8 @@ pub struct ListedJob {
     /// Without an article, as in "drain of node-4".
     pub title: String,
     pub volume: Option<String>,
-    /// `Waiting`: something is in the way, and `summary` says what. Only a job on a repository can
-    /// fail or be cancelled.
+    /// `Waiting`: something is in the way, and `summary` says what. Only a resize or a job on a
+    /// repository can be `Failed`, and only the latter `Cancelled`.
     pub state: JobState,
     /// The completed part from 0 to 1, if it is known.
     pub progress: Option<f64>,
@@ -61,6 +63,9 @@ impl ListedJob {
             }
             JobId::Replicas(name) => {
                 Some(done.of_replica_count(status, view.volume_named(name)?, estimator))
+            }
+            JobId::Resize(name) => {
+                Some(done.of_resize(status, view.volume_named(name)?, estimator))
             }
             JobId::Flatten(name) => done.of_flattening(status, view.volume_named(name)?),
             JobId::Import(name) => Some(done.of_import(view, view.volume_named(name)?)),
@@ -143,6 +148,40 @@ impl ListedJob {
             state: JobState::Running,
             progress: Some(left.done),
             summary: left.summary,
+            ..self
+        }
+    }
+
+    fn of_resize(
+        self,
+        status: &ClusterStatus,
+        volume: &VolumeInfo,
+        estimator: &dyn Estimator,
+    ) -> Self {
+        let resize = &volume.resize;
+        if let Some(why) = &resize.failure {
+            return Self {
+                state: JobState::Failed,
+                progress: None,
+                summary: printable(why),
+                ..self
+            };
+        }
+        let Some(size_bytes) = resize.requested() else {
+            return self;
+        };
+        let left = estimator.of_resize(status, volume);
+        Self {
+            title: format!("{} to {}", self.title, size::show(size_bytes)),
+            state: if left.is_waiting {
+                JobState::Waiting
+            } else {
+                JobState::Running
+            },
+            progress: Some(left.done),
+            summary: left.summary,
+            cancellable: true,
+            started_unix_ms: resize.wanted.as_ref().map(|it| it.started_unix_ms),
             ..self
         }
     }

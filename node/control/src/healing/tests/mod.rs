@@ -5,6 +5,7 @@ mod classes;
 mod disks;
 mod jobs;
 mod rebuilds;
+mod resizes;
 mod snapshots;
 mod trash;
 mod upkeep;

@@ -1,9 +1,9 @@
 //! The trash gives way to rebuilds, drains and resizes.
 
+use proto_placement::growth::{IfFull, trash_in_way};
 use proto_placement::jobs::{accept, despite_trash};
 
 use super::*;
-use crate::control::resize;
 
 /// A thick pool whose report leaves out the extents that snapshot areas take.
 fn thick(node: u64, capacity: u64) -> Pool {
@@ -67,10 +67,31 @@ fn new_replica_takes_the_room_of_snapshot_areas_in_the_trash() {
 
 #[test]
 fn resize_takes_the_room_of_snapshot_areas_only_if_that_can_suffice() {
-    let (_, view, [tank, old]) = with_entry(1);
-    assert!(resize::trash_in_way(&view, tank, 2 * MIB).is_empty());
-    assert_eq!(resize::trash_in_way(&view, tank, 128 * MIB), [old]);
-    assert!(resize::trash_in_way(&view, tank, 1024 * MIB).is_empty());
+    let (rig, view, [tank, old]) = with_entry(1);
+    let tank = view.volume(tank).unwrap();
+    let in_way = |size| trash_in_way(&rig.cluster(&view), tank, size, IfFull::Move);
+    assert!(in_way(2 * MIB).is_empty());
+    assert_eq!(in_way(128 * MIB), [old]);
+    assert!(in_way(1024 * MIB).is_empty());
+}
+
+#[test]
+fn move_for_a_resize_takes_the_room_of_snapshot_areas_only_as_a_last_resort() {
+    let (rig, mut view, [tank, old]) = with_entry(1);
+    view.feature_level = FeatureLevel::RESIZE_MOVES;
+    view.pools = vec![pool(1, "a", 64 * MIB), thick(2, 512 * MIB), thick(3, 1)];
+    let in_way = |view: &ClusterView, if_full| {
+        trash_in_way(
+            &rig.cluster(view),
+            view.volume(tank).unwrap(),
+            128 * MIB,
+            if_full,
+        )
+    };
+    assert_eq!(in_way(&view, IfFull::Move), [old]);
+    assert!(in_way(&view, IfFull::Refuse).is_empty());
+    view.pools.insert(1, pool(1, "b", 128 * MIB));
+    assert!(in_way(&view, IfFull::Move).is_empty());
 }
 
 #[test]

@@ -57,7 +57,12 @@ impl Services {
         if !status.view.backups.writer_of(volume).is_some_and(is_own) {
             return Err(to_status(Malformed::ReportOfOtherVolume));
         }
-        self.plan_resize(&status, volume, size).await
+        // A follower repeats its request for ever, so it has the same limit as a provisioner.
+        let if_full = match status.view.volume(volume) {
+            Some(standby) if standby.resize.is_out_of_attempts(size) => IfFull::Refuse,
+            _ => IfFull::Move,
+        };
+        self.plan_resize(&status, volume, size, if_full, None).await
     }
 }
 

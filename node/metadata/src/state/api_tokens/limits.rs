@@ -72,11 +72,24 @@ impl Metadata {
                     .fold(0, u64::saturating_add);
                 self.check_pool_quota(token, copy.saturating_mul(spec.replicas.into()))
             }
-            Command::Resize(ResizeCommand::Request { volume, size, .. }) => {
-                self.check_growth(token, &[*volume], &|volume| {
-                    volume.resize.target = (*size > volume.size).then_some(*size);
-                })
+            Command::Resize(ResizeCommand::Want { volume, size, .. })
+                if self
+                    .volumes
+                    .get(volume)
+                    .is_some_and(|it| it.resize.is_out_of_attempts(*size)) =>
+            {
+                Err(Conflict::ResizeAttemptsUsed {
+                    volume: self.volumes[volume].name.clone(),
+                    attempts: VolumeResize::MAX_ATTEMPTS,
+                }
+                .into())
             }
+            Command::Resize(
+                ResizeCommand::Request { volume, size, .. }
+                | ResizeCommand::Want { volume, size, .. },
+            ) => self.check_growth(token, &[*volume], &|volume| {
+                volume.resize.target = (*size > volume.size).then_some(*size);
+            }),
             Command::Healing(HealingCommand::SetRedundancy {
                 volume,
                 replicas: Some(replicas),

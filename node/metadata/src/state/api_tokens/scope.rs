@@ -64,7 +64,10 @@ impl Metadata {
                 volumes: volumes.clone(),
                 ..Scope::default()
             },
-            Command::Resize(ResizeCommand::Request { volume, size, .. }) => {
+            Command::Resize(
+                ResizeCommand::Request { volume, size, .. }
+                | ResizeCommand::Want { volume, size, .. },
+            ) => {
                 let charged = self.volumes.get(volume).map_or(0, VolumeInfo::quota_bytes);
                 Scope {
                     added_bytes: size.saturating_sub(charged),

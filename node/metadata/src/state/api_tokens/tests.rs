@@ -4,8 +4,10 @@ use proto_base::id::VolumeId;
 use uuid::Uuid;
 
 use super::*;
+use crate::command::PlannedReplica;
+use crate::state::healing::HealingCommand::{EndChange, PlanChange};
 use crate::state::resize::ResizeCommand;
-use crate::state::tests::{Bench, VOLUME};
+use crate::state::tests::{Bench, VOLUME, rid};
 
 const MIB: u64 = 1 << 20;
 const OWN: VolumeId = VolumeId(Uuid::from_u128(900));
@@ -73,7 +75,7 @@ fn bench() -> Bench {
     bench.ok(create('a', ApiRole::Provisioner, false));
     bench.ok(by('a', bench.create(OWN, "own", 20)));
     for n in 1..=3 {
-        let replica = crate::state::tests::rid(20 + u128::from(n));
+        let replica = rid(20 + u128::from(n));
         bench.ok(Command::ReplicaReady {
             node: proto_base::id::NodeId(n),
             replica,
@@ -137,6 +139,84 @@ fn a_provisioner_cannot_change_the_cluster_or_a_network() {
             "{command:?}"
         );
     }
+}
+
+/// A request that moves a replica of `OWN` within its pool.
+fn want(bench: &Bench, size: u64) -> Command {
+    let replica = &bench.machine.volumes[&OWN].mirrors[0].replicas[0];
+    let planned = ResizeMove {
+        replica: replica.id,
+        node: replica.node,
+        pool: replica.pool.clone(),
+    };
+    Command::Resize(ResizeCommand::Want {
+        volume: OWN,
+        size,
+        moves: vec![planned],
+        unix_ms: 1,
+    })
+}
+
+#[test]
+fn a_size_that_waits_for_moves_counts_against_the_quota() {
+    let mut bench = bench();
+    bench.ok(Command::RaiseFeatureLevel {
+        level: FeatureLevel::RESIZE_MOVES,
+    });
+    let refusal = bench.refused(by('a', want(&bench, 3 * MIB)));
+    assert!(matches!(refusal, Refusal::NoSpace { available: MIB, .. }));
+    bench.ok(by('a', want(&bench, 2 * MIB)));
+    let refusal = bench.refused(by('a', bench.create(SECOND, "second", 30)));
+    assert!(matches!(refusal, Refusal::NoSpace { available: 0, .. }));
+}
+
+#[test]
+fn a_provisioner_cannot_copy_for_ever_by_withdrawing_its_resizes() {
+    let mut bench = bench();
+    bench.ok(Command::RaiseFeatureLevel {
+        level: FeatureLevel::RESIZE_MOVES,
+    });
+    let mirror = bench.machine.volumes[&OWN].mirrors[0].clone();
+    let old = &mirror.replicas[0];
+    for attempt in 0..VolumeResize::MAX_ATTEMPTS {
+        bench.ok(by('a', want(&bench, 2 * MIB)));
+        let id = rid(900 + u128::from(attempt));
+        let change = MirrorChange {
+            add: Some(id),
+            remove: Some(old.id),
+            cause: Cause::Move,
+        };
+        bench.ok(Command::Healing(PlanChange {
+            volume: OWN,
+            mirror: mirror.id,
+            expected: mirror.in_sync.version,
+            add: Some(PlannedReplica {
+                id,
+                node: old.node,
+                pool: old.pool.clone(),
+            }),
+            remove: change.remove,
+            cause: change.cause,
+        }));
+        // A repeat is no further attempt.
+        bench.ok(by('a', want(&bench, 2 * MIB)));
+        bench.ok(by('a', resize(MIB)));
+        bench.ok(Command::Healing(EndChange {
+            volume: OWN,
+            mirror: mirror.id,
+            change,
+        }));
+        bench.ok(Command::ReplicaDeleted {
+            node: old.node,
+            replica: id,
+        });
+    }
+    let refusal = bench.refused(by('a', want(&bench, 2 * MIB)));
+    assert!(
+        refusal.to_string().contains("3 resizes have copied"),
+        "{refusal}"
+    );
+    bench.ok(want(&bench, 2 * MIB));
 }
 
 #[test]

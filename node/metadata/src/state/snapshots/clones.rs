@@ -277,7 +277,7 @@ impl Metadata {
         volume.snapshots.schedule = None;
         volume.export = None;
         volume.options.failover = FailoverOptions::default();
-        volume.resize.target = None;
+        volume.resize.withdraw();
         volume.lifecycle.claim = None;
         change.mark();
     }
@@ -294,6 +294,7 @@ impl Metadata {
         }
         change.set(&mut volume.state, VolumeState::Deleting);
         change.set(&mut volume.export, None);
+        volume.resize.wanted = None;
         for mirror in volume.mirrors.iter_mut() {
             mirror.healing.end_change();
         }

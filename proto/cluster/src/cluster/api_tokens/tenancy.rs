@@ -180,7 +180,7 @@ impl Tenancy {
             return PoolCharge::default();
         }
         let chunk = u64::from(volume.chunk_size).max(1);
-        let requested_chunks = volume.resize.target.unwrap_or(0).div_ceil(chunk);
+        let requested_chunks = volume.resize.requested().unwrap_or(0).div_ceil(chunk);
         let requested = requested_chunks
             .div_ceil(volume.stripes().max(1) as u64)
             .saturating_mul(chunk);

@@ -26,6 +26,7 @@ pub enum Conflict {
     TooFewInSync { minimum: u32, in_sync: usize },
     RetiredReplicas { count: usize },
     MirrorCannotUse { node: NodeId },
+    ResizeAttemptsUsed { volume: String, attempts: u32 },
     TooFewNodesOfClass { class: PoolClass, replicas: u32, nodes: usize },
 
     // Gateways and voters.
@@ -102,6 +103,12 @@ impl Conflict {
                 format!("{count} replicas of the mirror await deletion"),
             )
             .step(NextStep::Retry),
+            Self::ResizeAttemptsUsed { volume, attempts } => refuse(
+                LimitReached,
+                format!("volume {volume}"),
+                format!("{attempts} resizes have copied replicas and ended without growing it"),
+            )
+            .step(NextStep::ResizeAsAdmin { volume }),
             Self::MirrorCannotUse { node } => refuse(
                 NoTarget,
                 "plan",

@@ -86,13 +86,12 @@ impl MemberRefusal {
                 format!("cannot be stored in {dir}: {error}"),
             ),
             Self::ReplacesItself { node } => invalid(node, "cannot replace itself"),
-            Self::Witness { member } => refuse(NodeUnusable, member, "is a witness, without pools")
+            Self::Witness { member } => unusable(&member, "is a witness, without pools")
                 .step(NextStep::list(Objects::Nodes)),
-            Self::InMaintenance { node } => refuse(NodeUnusable, &node, "is in maintenance")
-                .step(NextStep::EndMaintenance { node }),
-            Self::Down { node } => {
-                refuse(NodeUnusable, &node, "is down").step(NextStep::StartNode { node })
+            Self::InMaintenance { node } => {
+                unusable(&node, "is in maintenance").step(NextStep::EndMaintenance { node })
             }
+            Self::Down { node } => unusable(&node, "is down").step(NextStep::StartNode { node }),
             Self::PoolsOfWitness { member } => refuse(
                 NodeUnusable,
                 "pools",
@@ -141,6 +140,14 @@ impl MemberRefusal {
                 "it belongs to {node}, which is running at {control_addr}; choose another pool"
             )),
         }
+    }
+}
+
+/// The released sentence has a colon after the member's name.
+fn unusable(member: &str, predicate: &str) -> Explanation {
+    Explanation {
+        bare_cause: Some(format!("{member} {predicate}")),
+        ..refuse(NodeUnusable, member, predicate)
     }
 }
 

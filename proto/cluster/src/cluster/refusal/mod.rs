@@ -10,6 +10,7 @@ mod code;
 mod conflicts;
 mod disks;
 mod explanation;
+mod growth;
 mod limits;
 mod malformed;
 mod members;
@@ -32,6 +33,7 @@ pub use self::code::RefusalCode;
 pub use self::conflicts::Conflict;
 pub use self::disks::DiskRefusal;
 pub use self::explanation::Explanation;
+pub use self::growth::{NoGrowth, NoMove};
 pub use self::limits::{OverLimit, SharedCount};
 pub use self::malformed::Malformed;
 pub use self::members::MemberRefusal;
@@ -78,6 +80,7 @@ pub enum Refused {
         mirror: MirrorName,
         why: NoPlace,
     },
+    Growth(Box<NoGrowth>),
     Limit(OverLimit),
     Value(BadValue),
     Malformed(Malformed),
@@ -115,6 +118,7 @@ impl Refused {
             Self::Repository { name, state } => state.explain(&name),
             Self::ApiToken { name, fault } => fault.explain(&name),
             Self::Mirror { mirror, why } => why.explain(mirror),
+            Self::Growth(why) => why.explain(),
             Self::Limit(why) => why.explain(),
             Self::Value(why) => why.explain(),
             Self::Malformed(why) => why.explain(),

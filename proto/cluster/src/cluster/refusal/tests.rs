@@ -30,6 +30,13 @@ fn a_setting_is_a_flag_only_in_the_stored_sentence() {
 }
 
 #[test]
+fn an_unusable_node_has_a_colon_only_in_the_stored_sentence() {
+    let refused = Refused::from(MemberRefusal::Down { node: "a".into() });
+    assert_eq!(refused.explain().cause(), "a is down");
+    assert_eq!(refused.to_string(), "a: is down; start it first");
+}
+
+#[test]
 fn a_received_refusal_gets_no_second_advice() {
     let admin = Principal::Admin("ada".into());
     let explanation = Refused::from(SecurityRefusal::LastAdmin { admin }).explain();
