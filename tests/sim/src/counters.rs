@@ -50,6 +50,8 @@ pub struct Counters {
     pub swaps: u64,
     pub preemptions: u64,
     pub resizes: u64,
+    /// Replicas that have moved to make room for a resize.
+    pub resize_moves: u64,
     /// Requests to change the class of a pool or a volume.
     pub class_orders: u64,
     pub bursts: u64,
@@ -117,6 +119,7 @@ impl Counters {
             (&mut self.swaps, other.swaps),
             (&mut self.preemptions, other.preemptions),
             (&mut self.resizes, other.resizes),
+            (&mut self.resize_moves, other.resize_moves),
             (&mut self.class_orders, other.class_orders),
             (&mut self.bursts, other.bursts),
             (&mut self.lulls, other.lulls),

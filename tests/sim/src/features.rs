@@ -24,6 +24,8 @@ pub enum Feature {
     Moves,
     Membership,
     Resizes,
+    /// Resizes meet full pools, and move replicas.
+    TightPools,
     Reservations,
     Relay,
     Encryption,
@@ -47,7 +49,7 @@ pub enum Feature {
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 22] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 23] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -66,6 +68,7 @@ impl Feature {
         (Self::MinInSync, "min-in-sync 2", 150),
         (Self::Snapshots, "snapshots", 400),
         (Self::Nvme, "NVMe", 300),
+        (Self::TightPools, "tight pools", 170),
         (Self::Classes, "pool classes", 300),
         (Self::Backups, "backups", 200),
         (Self::LiveRestores, "live restores", 200),
@@ -96,6 +99,7 @@ impl Feature {
             Self::Snapshots => Some(0x5a8),
             Self::Trash => Some(0x7a5),
             Self::Nvme => Some(0x4e7),
+            Self::TightPools => Some(0x719),
             Self::Classes => Some(0xc1a),
             Self::Backups => Some(0xbab),
             Self::LiveRestores => Some(0x11e),
@@ -136,6 +140,7 @@ impl Feature {
             Self::Moves => counters.replicas_added + counters.replicas_removed > 0,
             Self::Membership => counters.voter_changes + counters.removals > 0,
             Self::Resizes => counters.resizes > 0,
+            Self::TightPools => counters.resize_moves > 0,
             Self::Reservations => counters.preemptions > 0,
             Self::Relay => world.relays.forwarded > 0,
             Self::Encryption => setup.encrypted,
@@ -190,7 +195,7 @@ impl Setup {
     }
 
     /// The parameters of a fixed seed, which draws no NVMe hosts, trash, backups, live restores,
-    /// layout 7, outages or tuning, and so keeps its events.
+    /// tight pools, layout 7, outages or tuning, and so keeps its events.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         Self::with_features(seed, ops, &[])
     }
@@ -221,8 +226,10 @@ impl Setup {
     /// The faults, and the features that have no random stream of their own.
     pub fn without_snapshots(seed: u64, ops: u64, required: &[Feature]) -> Self {
         let mut rng = Rng::new(seed ^ 0xfea7u64 << 32);
+        let tight_pools = required.contains(&Feature::TightPools);
         let is_drawn = |(feature, _, permille)| {
-            (rng.chance(permille) || required.contains(&feature)).then_some(feature)
+            let is_implied = tight_pools && matches!(feature, Feature::Moves | Feature::Resizes);
+            (rng.chance(permille) || required.contains(&feature) || is_implied).then_some(feature)
         };
         let others = Feature::TABLE
             .into_iter()
@@ -250,6 +257,7 @@ impl Setup {
         setup.remote = has(Feature::RemoteGateway) && !setup.pair;
         setup.reservations = has(Feature::Reservations);
         setup.encrypted = has(Feature::Encryption);
+        setup.tight_pools = tight_pools;
         setup.bursts = has(Feature::Bursts);
         setup.lulls = has(Feature::Lulls);
         setup.write_cache = !has(Feature::NoWriteCache);

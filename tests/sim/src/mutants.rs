@@ -443,6 +443,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         | Mutant::SizeBeforeStorage
         | Mutant::GrowWithoutDrain
         | Mutant::GrowWithoutFlush => plan(&[Growth]).resizes(),
+        Mutant::GrowsBeforeMoves => plan(&[Growth]).resizes().moves(),
         Mutant::ReturnsSmall => plan(&[Waits]).wants(&[KillNode]).resizes(),
         Mutant::SwitchBeforeStored => {
             layered(&[Quiet]).scripted(World::take_snapshots_under_writes)
@@ -617,6 +618,7 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     ) {
         setup = setup.with_only_layout_7();
     }
+    setup.tight_pools = mutant == Mutant::GrowsBeforeMoves;
     if mutant == Mutant::HoleUnconfirmed {
         setup.layout_4_nodes = 0b111;
     }

@@ -57,6 +57,8 @@ pub struct Setup {
     pub tuning: Tuning,
     /// The operator grows the volume; see `operator::resize`.
     pub resizes: bool,
+    /// Pools fill before a resize; see `operator::tight_pools`.
+    pub tight_pools: bool,
     /// Clustered hosts share some sectors; see `work::scsi`.
     pub reservations: bool,
     /// The gateways encrypt the volume.
@@ -131,6 +133,7 @@ impl Setup {
             nvme: false,
             tuning: Tuning::default(),
             resizes: false,
+            tight_pools: false,
             reservations: false,
             relay: None,
             snapshots: None,
@@ -177,6 +180,7 @@ impl Setup {
             nvme: false,
             tuning: Tuning::default(),
             resizes: false,
+            tight_pools: false,
             reservations: false,
             relay: None,
             snapshots: None,

@@ -56,4 +56,43 @@ mounted_ext4_grows_online() {
     await has_no_logical_volumes
 }
 
+# The disks under md99's logical volumes in the volume group a.
+disks_in_a() { lvs --noheadings -o devices -S 'lv_name=~^md99-' a | sed 's/([0-9]*)//g' | tr -d ' ' | sort -u; }
+
+resize_needs_one_move() { [ "$(cluster resize-volume grown --size 64MiB --dry-run --json | jq '.moves | length')" = 1 ]; }
+
+has_one_disk_in_a() { [ "$(disks_in_a | wc -l)" -eq 1 ]; }
+
+thick_replica_leaves_its_full_disk_to_grow() {
+    local device full
+    cluster create-volume grown --size 24MiB --stripes 1
+    device=$(connect grown)
+    mkfs.ext4 -q -F "$device"
+    mount "$device" $MOUNT
+    write_file $MOUNT/before 8
+    full=$(disks_in_a)
+    lvcreate -y -l 100%PVS -n filler a "$full"
+    await resize_needs_one_move
+    refused 'are needed there' cluster resize-volume grown --size 64MiB --no-move
+    refused 'largest size that fits' cluster resize-volume grown --size 400MiB
+
+    grow_to "$device" 64
+    await has_one_disk_in_a
+    [ "$(disks_in_a)" != "$full" ] || fail "the replica is still on the full disk"
+    write_file $MOUNT/larger-than-the-old-volume 26
+    umount $MOUNT
+    e2fsck -fn "$device"
+    mount "$device" $MOUNT
+    check_file $MOUNT/before 8
+    check_file $MOUNT/larger-than-the-old-volume 26
+    umount $MOUNT
+    await healthy
+    replicas_agree grown
+
+    lvremove -y a/filler
+    cluster disconnect-volume grown
+    cluster delete-volume grown --yes
+    await has_no_logical_volumes
+}
+
 has_no_logical_volumes() { [ -z "$(replica_sizes)" ]; }

@@ -208,6 +208,14 @@ impl Model {
         let both = kept.filter_map(|is| Some((before.volumes.get(&is.id)?, is)));
         // No session knows the definition of a volume that is being created.
         let both = both.filter(|(was, _)| was.state != VolumeState::Creating);
+        for (was, is) in both.clone() {
+            for (old, new) in was.mirrors.iter().zip(&is.mirrors) {
+                let running = was.resize.running_move(old);
+                if running.is_some_and(|planned| new.replica(planned.replica).is_none()) {
+                    counters.resize_moves += 1;
+                }
+            }
+        }
         let mut wrong = None;
         for (old, new) in both.flat_map(|(was, is)| was.mirrors.iter().zip(&is.mirrors)) {
             let added = new
@@ -317,7 +325,7 @@ impl Model {
         self.committed
             .volumes
             .get(&id)
-            .is_some_and(|v| v.resize.target.is_none())
+            .is_some_and(|v| v.resize.requested().is_none())
             && gateways
                 .iter()
                 .filter_map(|g| g.session(id))

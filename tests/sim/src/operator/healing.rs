@@ -222,6 +222,7 @@ impl World {
             .step(self.env.now() / MS, &facts);
         for command in commands.iter() {
             super::classes::check_plan(view, command);
+            super::tight_pools::check_room(&mut self.env, view, command);
         }
         // Without moves, the scheduler only has the volumes opened that are closed and need an
         // owner.

@@ -1,13 +1,14 @@
 //! The simulated operator creates, exports, deletes, recreates and recovers the volume. It reads
 //! the committed state directly, but changes it only through ordinary requests.
 //!
-//! `healing` moves replicas, `membership` changes the members, `resize` grows the volume, and
-//! `trash` undeletes it.
+//! `healing` moves replicas, `membership` changes the members, `resize` grows the volume,
+//! `tight_pools` does that beside full pools, and `trash` undeletes the volume.
 
 mod classes;
 mod healing;
 mod membership;
 mod resize;
+mod tight_pools;
 mod trash;
 
 use node::control::core::{Reply, Request};
@@ -48,6 +49,7 @@ pub struct Operator {
     open_since: Option<u64>,
     recover: bool,
     resize_at: u64,
+    squeeze: tight_pools::Squeeze,
     not_before: u64,
     moves: Moves,
     classes: classes::ClassOrders,
@@ -183,7 +185,11 @@ impl World {
         if self.operator.asking || self.env.now() < self.operator.not_before {
             return;
         }
-        if let Some(request) = self.member_change().or_else(|| self.replica_move()) {
+        if let Some(request) = self
+            .member_change()
+            .or_else(|| self.replica_move())
+            .or_else(|| self.tight_order())
+        {
             return self.order(request);
         }
         let since = self.model.committed().applied;

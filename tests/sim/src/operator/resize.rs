@@ -11,7 +11,7 @@ use crate::setup::Setup;
 use crate::world::{MS, SECOND, World};
 
 /// A volume grows by at most this many blocks in all.
-const MOST_GROWTH: u64 = 1_200;
+pub(super) const MOST_GROWTH: u64 = 1_200;
 
 /// The mean time between two requests.
 const MEAN_INTERVAL: u64 = 2 * SECOND;
@@ -33,6 +33,12 @@ impl World {
     /// has.
     pub(super) fn size_change(&mut self, volume: &VolumeInfo) -> Option<Request> {
         if !self.setup.resizes || self.env.now() < self.operator.resize_at {
+            return None;
+        }
+        // With tight pools, this only repeats a request that the scheduler does not follow.
+        if self.setup.tight_pools
+            && (volume.resize.target.is_none() || volume.resize.wanted.is_some())
+        {
             return None;
         }
         let blocks = volume.size / BLOCK_SIZE;

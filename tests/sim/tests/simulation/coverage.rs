@@ -42,6 +42,7 @@ fn seeds_draw_every_possible_pair() {
             ("moves", setup.moves),
             ("membership changes", setup.founders > 0),
             ("resizes", setup.resizes),
+            ("tight pools", setup.tight_pools),
             ("reservations", setup.reservations),
             ("relay", setup.relay.is_some()),
             ("encryption", setup.encrypted),

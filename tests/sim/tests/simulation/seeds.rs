@@ -182,6 +182,14 @@ fn backups_equal_their_snapshots_and_restore_live_under_faults() {
 }
 
 #[test]
+fn resizes_move_replicas_out_of_full_pools_under_faults() {
+    let total = run((1..=4).collect(), |seed| {
+        Setup::with_features(seed, 600, &[Feature::TightPools])
+    });
+    assert!(total.resize_moves > 0 && total.resizes > 0, "{total:?}");
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     for seed in [3, 7, 11, 23] {
         let digest = || {
