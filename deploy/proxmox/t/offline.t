@@ -91,6 +91,17 @@ subtest 'too few storage nodes' => sub {
     refused sub { $api->request(POST => '/volumes') }, qr/\Amd99: node-3 is down; start it/, 'the API is not blamed';
 };
 
+subtest 'a resize that waits for moves' => sub {
+    my $problem = '{"code":"timed-out","reason":"busy","detail":"its replicas are moving","next":"GET the job"}';
+    no warnings qw(once redefine);    ## no critic (ProhibitNoWarnings)
+    local *HTTP::Tiny::request = sub { return { status => 504, content => $problem } };
+    local *MD99::Storage::get = sub { return { name => 'pve-1', size_bytes => 4096, labels => {} } };
+    write_file("$dir/tank.pw", 'token');
+    my $storage = Caller->new('tank', 'md99-api' => 'http://127.0.0.1:1');
+    refused sub { $storage->call(volume_resize => 'vm-1-disk-0', 8192) },
+        qr/\Amd99: its replicas are moving; .*resize:pve-1.*repeat the resize/, 'the user learns when to repeat it';
+};
+
 subtest 'uses of a device' => sub {
     local $MD99::Device::ROOT = "$dir/root";
     my $put = sub ($path, $text = q{}) { make_path(dirname("$dir/root/$path")); write_file("$dir/root/$path", "$text\n") };

@@ -141,6 +141,8 @@ sub _ask ($self, $server, $method, $path, $body) {
     return (0, "HTTP status $status, not from md99") if ref $answer ne 'HASH' || ($status >= 300 && !$answer->{code});
     # Storage nodes are down, so another server would answer the same.
     return ($status, $answer) if ($answer->{reason} // q{}) eq 'too-few-nodes';
+    # The cluster continues the work, which can take hours.
+    return ($status, $answer) if ($answer->{reason} // q{}) eq 'busy';
     # The cluster refuses this server's own identity, and may accept another's.
     return (0, "$answer->{detail}; $answer->{next}") if ($answer->{reason} // q{}) eq 'denied';
     return (0, $answer->{detail}) if any { $status == $_ } 429, 503, 504;

@@ -123,7 +123,12 @@ sub resize ($self, $disk, $size_bytes) {
     my $volume = $self->get($disk);
     # A resized disk has whole blocks. Otherwise the label stays, for the snapshots of the earlier size.
     my @unlabel = size_label($volume) && whole_blocks($size_bytes) == $volume->{size_bytes} ? $SIZE_LABEL : ();
-    $self->{api}->request(PATCH => url($volume), { size_bytes => whole_blocks($size_bytes) });
+    # Proxmox ignores a resize to the size that the disk already has, and would not tell the guest.
+    my $repeat = sub {
+        return "the disk grows by itself when the job resize:$volume->{name} ends; then repeat the resize with the size +1M, "
+            . 'so that Proxmox and the guest see the new size';
+    };
+    $self->{api}->request(PATCH => url($volume), { size_bytes => whole_blocks($size_bytes) }, advice => { 'timed-out' => $repeat });
     $self->{api}->request(PATCH => url($volume), { remove_labels => \@unlabel }) if @unlabel;
     MD99::Initiator::grow(iqn($volume), whole_blocks($size_bytes));
     return;
