@@ -477,7 +477,10 @@ impl Reconciler {
             return;
         };
         for region in self.blocked.clone().iter() {
-            let mut attaches = replicas.slots().iter().filter_map(|slot| slot.attach());
+            let mut attaches = replicas
+                .slots()
+                .iter()
+                .filter_map(|slot| replicas[slot].attach());
             if self.released.contains(region)
                 || self.witnesses.waiting().contains(region)
                 || self.undefined.contains_key(&region)
