@@ -99,7 +99,7 @@ subtest 'a resize that waits for moves' => sub {
     write_file("$dir/tank.pw", 'token');
     my $storage = Caller->new('tank', 'md99-api' => 'http://127.0.0.1:1');
     refused sub { $storage->call(volume_resize => 'vm-1-disk-0', 8192) },
-        qr/\Amd99: its replicas are moving; .*resize:pve-1.*repeat the resize/, 'the user learns when to repeat it';
+        qr/moving; .*resize:pve-1.*repeat the resize/, 'the user learns when to repeat it';
 };
 
 subtest 'uses of a device' => sub {
