@@ -1,6 +1,8 @@
 # shellcheck shell=bash disable=SC2154 # run sets here, repo, dir and binary.
 # Installs and changes the chart, and checks its members and volumes. $dir/tag has the image tag that they should run.
 
+QEMU_INITIATOR=iqn.2008-11.org.linux-kvm
+
 chart=$repo/deploy/helm/md99
 # `helm`, or `apply` for `helm template | kubectl apply`.
 method=helm
@@ -84,6 +86,7 @@ observe() {
     mkdir "$dir/acknowledged"
     for replicas; do
         cluster create-volume "copies-$replicas" --size 32M --stripes 1 --replicas "$replicas" --require-all-replicas --ha
+        cluster allow-initiator "copies-$replicas" $QEMU_INITIATOR
         touch "$dir/acknowledged/copies-$replicas"
     done
     echo "${portal_subnet-$SUBNET}" >"$dir/subnet"

@@ -29,8 +29,7 @@ random_with_apply() {
 }
 
 old_release_runs() {
-    unpack_old_chart "$dir/old-chart"
-    chart=$dir/old-chart three_members
+    chart=$(unpack_old_chart) three_members
 }
 
 old_release_is_upgraded_and_rolled_back() {
@@ -250,7 +249,7 @@ zone_labels_spread_replicas() {
 subchart_uses_the_storage_network() {
     local parent=$dir/parent portal_subnet=$SECOND_SUBNET index
     mkdir -p "$parent/charts"
-    cp -r "$chart" "$parent/charts"
+    cp -rL "$chart" "$parent/charts"
     echo '{apiVersion: v2, name: parent, version: 1.0.0, dependencies: [{name: md99, version: "*", condition: md99.enabled}]}' \
         >"$parent/Chart.yaml"
     for ((index = 1; index < ${#values[@]}; index += 2)); do values[index]=md99.${values[index]}; done

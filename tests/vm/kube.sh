@@ -38,8 +38,8 @@ host_ctr() { ctr --address "$dir/containerd.sock" --namespace k8s.io "$@"; }
 
 version_of() { "$1" --version | cut -d' ' -f2; }
 
-# unpack_old_chart DIR
-unpack_old_chart() { mkdir -p "$1" && git -C "$repo" archive $OLD_RELEASE:deploy/helm/md99 | tar -x -m -C "$1"; }
+# Prints the chart's directory. It has a link to a file outside.
+unpack_old_chart() { git -C "$repo" archive $OLD_RELEASE deploy | tar -x -m -C "$dir" && echo "$dir/deploy/helm/md99"; }
 
 # load_images ROOT [OLD_PROGRAM]: unpacks all images into a containerd's root, which an emulated guest would do slowly.
 load_images() {
