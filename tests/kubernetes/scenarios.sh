@@ -206,7 +206,7 @@ state_of_another_cluster_is_left_alone() {
     power_on n1
     await has_warning n1 Md99StorageWaiting 'member of cluster.*empty storage.stateDir'
     drain n2
-    ! drain n3 $ATTEMPT_S || die 'a second member was evicted'
+    ! drain n3 "$ATTEMPT_S" || die 'a second member was evicted'
     keeps_writing
     member_pods 'map(select(.spec.nodeName == "n1") | is_ready) == [false]' || die 'the foreign pod is ready'
     [ "$(checksum_of_state n1)" = "$before" ] || die 'the foreign state has changed'
@@ -217,7 +217,7 @@ two_nodes_need_a_witness_for_a_drain() {
     members 2
     observe 2
     for node in n1 n2; do
-        drain $node $ATTEMPT_S || true
+        drain "$node" "$ATTEMPT_S" || true
         keeps_writing
         uncordon_all
         settles
@@ -226,7 +226,7 @@ two_nodes_need_a_witness_for_a_drain() {
     settles
     status_has '[.members[] | select(.role == "witness")] | length == 1' || die 'there is no witness'
     for node in n1 n2 n3; do
-        drain $node
+        drain "$node"
         keeps_writing
         uncordon_all
     done
