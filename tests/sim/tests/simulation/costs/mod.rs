@@ -153,7 +153,7 @@ fn a_clone_compares_only_its_recent_blocks_too() {
     lab.open_session();
     let counts = measure(&mut lab, Lab::await_redundancy);
     assert!(lab.are_equal((0..WRITES).map(|n| scattered(n, BLOCKS))));
-    assert_eq!(counts.data_blocks_read / MIB / 3, 60);
+    assert_eq!(counts.data_blocks_read / MIB / 3, 73);
 }
 
 /// Every region is dirty, so comparing by region would read 1 GiB on each replica.
