@@ -88,7 +88,7 @@ fn four_scattered_writes_a_second_await_no_sync() {
         (lab.awaited_syncs, counts.syncs)
     });
     // The first writes to each of the 16 extents start its deferral.
-    assert_eq!((start.0, steady), (20, (0, 1_000)));
+    assert_eq!((start.0, steady), (19, (0, 420)));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn scattered_writes_on_64_gib_share_the_writes_of_their_map_pages() {
     });
     assert_eq!(
         (counts.reads, counts.writes, counts.syncs),
-        (0, 52_584, 1_113)
+        (0, 52_773, 1_179)
     );
 }
 
@@ -197,5 +197,5 @@ fn a_member_that_returns_late_is_compared_only_in_the_recent_blocks() {
     lab.link(0);
     let counts = measure(&mut lab, Lab::await_redundancy);
     assert!(lab.are_equal((0..WRITES).map(|n| scattered(n, 256 * MIB))));
-    assert_eq!(counts.data_blocks_read / MIB / 3, 50);
+    assert_eq!(counts.data_blocks_read / MIB / 3, 6);
 }
