@@ -393,7 +393,9 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::DeferredOutsideExtents => {
             plan(&[Register]).scattered(World::lose_a_write_outside_the_deferred_extents)
         }
-        Mutant::ParkedBlockRetired => plan(LOST).scattered(World::replay_in_full_pools),
+        Mutant::ParkedBlockRetired => {
+            plan(&[Register, CleanMeansEqual]).scattered(World::replay_in_full_pools)
+        }
         Mutant::CutUnflushed | Mutant::RecentLogIgnored => {
             plan(DIFFER).scattered(World::cut_power_between_cuts)
         }

@@ -6,8 +6,8 @@ use crate::world::{MS, SECOND, World};
 
 /// A block in the second region.
 const FAR: u64 = 300;
-/// A block in the third region, and so in the second extent (W9).
-const OTHER_EXTENT: u64 = 600;
+/// The first block of the third region, and so of the second extent (W9).
+const OTHER_EXTENT: u64 = 512;
 
 impl Setup {
     /// Every replica has layout 7, and treats all writes as scattered.
@@ -151,11 +151,11 @@ impl World {
         self.recover_and_read();
     }
 
-    /// Opens the volume with dirty bits deferred in the first extent. A host writes `block` and reads
+    /// A write of `first` defers the dirty bits of the first extent. A host writes `block` and reads
     /// it. Only node 2 keeps its cache, and only node 0 returns.
-    fn lose_a_cached_write(&mut self, block: u64) {
+    fn lose_a_cached_write(&mut self, first: u64, block: u64) {
         self.open_with_data();
-        self.write_and_wait(5, 1, false);
+        self.write_and_wait(first, 1, false);
         self.until("dirty bits are deferred", |w| {
             w.replicas.iter().all(|r| r.defers_marks())
         });
@@ -183,15 +183,15 @@ impl World {
 
     /// W9, W11: the extent of a lost write waits for the missing members, and the other is served.
     pub fn lose_a_write_without_a_trace(&mut self) {
-        self.lose_a_cached_write(FAR + 5);
+        self.lose_a_cached_write(5, FAR + 5);
         self.write_and_wait(OTHER_EXTENT, 1, false);
         self.read_and_wait(OTHER_EXTENT, 1);
         self.read_until_the_others_return(FAR + 5);
     }
 
-    /// W9: the lost write is the first in its extent.
+    /// W9: the lost write continues a stream into the next extent, and so does not defer that.
     pub fn lose_a_write_outside_the_deferred_extents(&mut self) {
-        self.lose_a_cached_write(OTHER_EXTENT);
+        self.lose_a_cached_write(OTHER_EXTENT - 1, OTHER_EXTENT);
         self.read_until_the_others_return(OTHER_EXTENT);
     }
 

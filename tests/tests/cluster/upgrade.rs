@@ -278,16 +278,20 @@ fn a_crashed_cluster_of_layout_7_is_read_offline_and_replayed() {
         (5, 1024, 128),
     ];
     let logged = image(4 * MIB, &writes);
+    let journaled = (0..130).map(|page| (6, page * 3072, 4));
+    let deferred = (0..16).map(|page| (7, page * 3072 + 1024, 4));
+    let scattered = image(390 * MIB, &journaled.chain(deferred).collect::<Vec<_>>());
     let cluster = unpack_fixture("layout-7");
     assert_eq!(layouts(&cluster), [7].into());
     let compare = || {
         assert!(read_offline(&cluster, &["--volume=logged"]) == logged);
+        assert!(read_offline(&cluster, &["--volume=scattered"]) == scattered);
         assert!(read_offline(&cluster, &["--volume=db"]) == db);
         assert!(read_offline(&cluster, &["--volume=db", "--snapshot=one"]) == one);
     };
     compare();
     cluster.dev_up(&[]);
-    for volume in ["db", "logged"] {
+    for volume in ["db", "logged", "scattered"] {
         cluster.wait_in_sync(volume);
         cluster.verify(volume);
     }
