@@ -7,6 +7,8 @@ use crate::mirror::StopReason;
 
 /// Deadline for a clean close. After it, the next session has to reconcile the volume.
 pub const CLOSE_TIMEOUT_MS: u64 = 20_000;
+/// The same during a hand-over. The successor waits for the release, and needs no replay (R9).
+const HAND_OVER_CLOSE_MS: u64 = 300;
 /// Deadline for the volume to stop after a close has timed out.
 const STOP_TIMEOUT_MS: u64 = 3_000;
 /// Interval between checks of an expired lease.
@@ -25,12 +27,24 @@ pub struct Conditions {
     pub has_other_gateway: bool,
     /// The volume has a partner, to which its hosts already have a path.
     pub has_partner: bool,
+    /// The leader has withheld the last renewal, because it hands the volume to another gateway.
+    pub is_handed_over: bool,
+}
+
+impl Conditions {
+    fn close_timeout_ms(self) -> u64 {
+        if self.is_handed_over {
+            HAND_OVER_CLOSE_MS
+        } else {
+            CLOSE_TIMEOUT_MS
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
 pub enum SupervisorInput {
-    /// Due after every change of [`Conditions::want`], and at [`SessionSupervisor::wake_at`]. More
-    /// are harmless.
+    /// Due after every change of [`Conditions::want`] or [`Conditions::is_handed_over`], and at
+    /// [`SessionSupervisor::wake_at`]. More are harmless.
     Observed(Conditions),
     /// The volume has finished its close.
     Closed { clean: bool },
@@ -152,6 +166,11 @@ impl SessionSupervisor {
                 };
                 out.push(SupervisorOutput::Abort);
             }
+            (Phase::Closing { deadline }, SupervisorInput::Observed(conditions)) => {
+                self.phase = Phase::Closing {
+                    deadline: deadline.min(now + conditions.close_timeout_ms()),
+                };
+            }
             (Phase::Aborting { deadline }, SupervisorInput::Observed(_)) if now >= deadline => {
                 self.end(SessionEnd::Unresponsive, out);
             }
@@ -199,7 +218,7 @@ impl SessionSupervisor {
         } else if was_exported || conditions.want == Want::Nothing {
             self.withdraw(out);
             self.phase = Phase::Closing {
-                deadline: now + CLOSE_TIMEOUT_MS,
+                deadline: now + conditions.close_timeout_ms(),
             };
             out.push(SupervisorOutput::Hosts(HostAction::Close));
         }
@@ -242,6 +261,7 @@ mod tests {
             lease_until,
             has_other_gateway: true,
             has_partner: false,
+            is_handed_over: false,
         })
     }
 
@@ -279,6 +299,7 @@ mod tests {
                 lease_until: 20_000,
                 has_other_gateway: true,
                 has_partner: true,
+                is_handed_over: false,
             })
         };
         assert_eq!(step(&mut supervisor, 21_000, paired()), "[Hosts(Offer)]");
@@ -297,6 +318,7 @@ mod tests {
             lease_until: 0,
             has_other_gateway: false,
             has_partner: false,
+            is_handed_over: false,
         };
         assert_eq!(
             step(&mut supervisor, 60_000, SupervisorInput::Observed(alone)),
@@ -356,6 +378,33 @@ mod tests {
         }
         assert!(
             SessionEnd::CloseTimedOut.needs_release() && !SessionEnd::Unresponsive.needs_release()
+        );
+    }
+
+    #[test]
+    fn a_hand_over_shortens_a_close_but_starts_none() {
+        let handed_over = |want| {
+            SupervisorInput::Observed(Conditions {
+                want,
+                lease_until: LEASE_MS,
+                has_other_gateway: true,
+                has_partner: true,
+                is_handed_over: true,
+            })
+        };
+        let mut supervisor = SessionSupervisor::new(0);
+        assert_eq!(
+            step(&mut supervisor, 0, handed_over(Want::Export)),
+            "[Hosts(Offer)]"
+        );
+        step(&mut supervisor, 1_000, observed(Want::Nothing, LEASE_MS));
+        assert_eq!(
+            step(&mut supervisor, 2_000, handed_over(Want::Nothing)),
+            "[]"
+        );
+        assert_eq!(
+            step(&mut supervisor, 2_300, handed_over(Want::Nothing)),
+            "[Abort]"
         );
     }
 

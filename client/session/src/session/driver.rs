@@ -110,6 +110,7 @@ impl<'a> SessionDriver<'a> {
         let mut supervisor = SessionSupervisor::new(now_ms());
         let mut follower = MetadataFollower::new(&self.lease, self.zone.take());
         let mut snapshots = SnapshotFollower::new(&self.lease, self.first_catalogue);
+        let mut is_withheld = self.lease.is_withheld.subscribe();
         let mut outputs = Vec::new();
         loop {
             let view = self.views.borrow_and_update();
@@ -119,6 +120,7 @@ impl<'a> SessionDriver<'a> {
                 want: user.want(&view),
                 lease_until: self.lease.until.load(Ordering::Acquire),
                 has_other_gateway: view.gateways.len() > 1,
+                is_handed_over: *is_withheld.borrow_and_update(),
                 has_partner: view
                     .volume(self.lease.volume)
                     .is_some_and(|it| it.partner().is_some()),
@@ -151,6 +153,7 @@ impl<'a> SessionDriver<'a> {
                 }
                 () = self.views.changed() => None,
                 () = wake_at(supervisor.wake_at()) => None,
+                Ok(()) = is_withheld.changed() => None,
                 () = user.changed() => None,
             };
             if let Some(input) = input {

@@ -15,7 +15,7 @@ use proto_base::limits::LEASE_RENEW_MS;
 use proto_cluster::cluster::{
     Reason, RenewalOutcome, RenewalResult, SessionRenewal, SessionReport,
 };
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 use super::report::{Reporter, SessionSample};
 use super::unverified::Unrecorded;
@@ -49,6 +49,8 @@ pub struct Lease {
     /// Why the volume is locked.
     pub locked: Option<Reason>,
     pub(super) unrecorded: Arc<Mutex<Unrecorded>>,
+    /// The leader has left this session out of its last answer, as it does during a hand-over.
+    pub(super) is_withheld: watch::Sender<bool>,
     opened_ms: u64,
 }
 
@@ -74,6 +76,7 @@ impl Lease {
             warnings: Vec::new(),
             locked: None,
             unrecorded: Arc::default(),
+            is_withheld: watch::Sender::default(),
             opened_ms: now_ms(),
         }
     }
@@ -167,10 +170,18 @@ pub async fn renew(
         let pause = match control.renew_leases(gateway, renewals, RENEW_TIMEOUT).await {
             Ok(answer) => {
                 last_error.clear();
-                let leases: BTreeMap<_, _> =
-                    leases.iter().map(|lease| (lease.volume, lease)).collect();
-                for result in answer.results {
-                    if let Some(lease) = leases.get(&result.volume) {
+                let mut results: BTreeMap<_, _> = answer
+                    .results
+                    .into_iter()
+                    .map(|it| (it.volume, it))
+                    .collect();
+                for lease in &leases {
+                    let result = results.remove(&lease.volume);
+                    let is_withheld = result.is_none();
+                    lease
+                        .is_withheld
+                        .send_if_modified(|was| std::mem::replace(was, is_withheld) != is_withheld);
+                    if let Some(result) = result {
                         lease.apply(result, sent_ms);
                     }
                 }

@@ -830,13 +830,11 @@ impl ControlCore {
         take_over: bool,
     ) -> Result<(), Refused> {
         let known = self.machine.volumes().get(&volume);
-        let take_over = take_over
-            || known.is_some_and(|it| {
-                it.export.as_ref() == Some(&gateway) && self.is_handed_over(now, it)
-            });
-        let session = &known
-            .ok_or_else(|| Refused::not_found(ObjectKind::Volume, volume))?
-            .session;
+        let known = known.ok_or_else(|| Refused::not_found(ObjectKind::Volume, volume))?;
+        self.check_released(now, known)?;
+        let take_over =
+            take_over || known.export.as_ref() == Some(&gateway) && self.is_handed_over(now, known);
+        let session = &known.session;
         let epoch = session.epoch;
         let ended = self.leases.ended(volume, session, now.boot_ms);
         let verdict = LeaseVerdict {

@@ -85,6 +85,10 @@ pub struct Session {
     /// A close waits until `pair` has drained its nexuses, and sets `wants_close` meanwhile.
     held_open: bool,
     wants_close: bool,
+    /// A renewal has named this session.
+    has_asked_for_lease: bool,
+    /// The leader has left this session out of its last answer.
+    is_handed_over: bool,
     /// The results of the logical unit's requests, until `pair` takes them.
     unit_results: Vec<(u64, Ended)>,
     /// The forced recovery that was passed on.
@@ -577,6 +581,9 @@ impl World {
             return;
         }
         g.renewing = true;
+        for session in g.owners.values_mut().filter_map(|it| it.session.as_mut()) {
+            session.has_asked_for_lease = true;
+        }
         let sessions = g
             .sessions()
             .map(|s| SessionRenewal {
@@ -942,6 +949,13 @@ impl World {
                 g.renewing = false;
                 g.renew_at = now + LEASE_RENEW_MS;
                 if let Ok(ControlReply::Renewed(renewals)) = answer {
+                    for session in g.owners.values_mut().filter_map(|it| it.session.as_mut()) {
+                        session.is_handed_over = session.has_asked_for_lease
+                            && renewals
+                                .results
+                                .iter()
+                                .all(|it| it.volume != session.volume);
+                    }
                     for result in renewals.results {
                         self.renewed(
                             gateway,
@@ -1172,6 +1186,8 @@ impl World {
             closing: false,
             held_open: false,
             wants_close: false,
+            has_asked_for_lease: false,
+            is_handed_over: false,
             unit_results: Vec::new(),
             recovery: decide::Recovery::of(opened.epoch),
             recovery_at: None,

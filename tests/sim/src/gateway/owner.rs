@@ -258,6 +258,7 @@ impl World {
         let conditions = Conditions {
             want,
             lease_until: session.lease_until,
+            is_handed_over: session.is_handed_over,
             has_other_gateway: view.is_some_and(|view| view.gateways.len() > 1),
             has_partner: view
                 .and_then(|view| view.volume(volume)?.partner())
@@ -277,6 +278,7 @@ impl World {
             .iter()
             .any(|output| matches!(output, SupervisorOutput::Hosts(HostAction::Close)));
         session.wants_close |= wants_close;
+        let is_handed_over = session.is_handed_over;
         for output in outputs {
             match output {
                 SupervisorOutput::Hosts(HostAction::Close) => {
@@ -287,7 +289,10 @@ impl World {
                     self.env.log(|| format!("gateway {gateway}: {action:?}"))
                 }
                 SupervisorOutput::Abort => {
-                    self.check_late_close(gateway);
+                    // A hand-over aborts a close long before it would be late.
+                    if !is_handed_over {
+                        self.check_late_close(gateway);
+                    }
                     self.supervise(
                         gateway,
                         volume,

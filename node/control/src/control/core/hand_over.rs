@@ -23,6 +23,8 @@ const REPORT_WITHIN_MS: u64 = 2_000;
 const HAND_OVER_WITHIN_MS: u64 = 3_500;
 /// How long a hand-over may take to commit. After that, the owner's lease is renewed again.
 const COMMIT_WITHIN_MS: u64 = 2_000;
+/// How long the successor waits for the old owner to release its session.
+const RELEASE_WITHIN_MS: u64 = 3_000;
 /// A hand-over has helped if the new owner is not cut off this long after it.
 const TRIAL_MS: u64 = 10_000;
 /// A successor must have renewed its leases within this time.
@@ -121,7 +123,7 @@ impl ControlCore {
     }
 
     /// Whether the volume's open session is being replaced. It gets no more leases or evictions,
-    /// and its successor may open at once, because it fences the session or waits itself (R3).
+    /// and its successor may open during its lease, because it fences the session or waits (R3).
     pub(super) fn is_handed_over(&self, now: Now, volume: &VolumeInfo) -> bool {
         self.hand_overs.started.get(&volume.id).is_some_and(|it| {
             let has_moved =
@@ -129,6 +131,25 @@ impl ControlCore {
             it.epoch == volume.session.epoch
                 && (has_moved || now.boot_ms < it.at + COMMIT_WITHIN_MS)
         })
+    }
+
+    /// Refuses the successor's open while the old owner is about to release its session. That ends
+    /// the lease, which a successor that cannot fence every replica would have to wait for (R3).
+    pub(super) fn check_released(&self, now: Now, volume: &VolumeInfo) -> Result<(), Refused> {
+        let epoch = volume.session.epoch;
+        if let Some(started) = self.hand_overs.started.get(&volume.id)
+            && let Some(owner) = volume.session.owner()
+            && started.epoch == epoch
+            && now.boot_ms < started.at + RELEASE_WITHIN_MS
+        {
+            let in_use = Refusal::InUse {
+                volume: volume.name.clone(),
+                gateway: owner.to_owned(),
+                epoch,
+            };
+            return Err(in_use.into());
+        }
+        Ok(())
     }
 
     /// Holds an eviction that leaves too few replicas, while another gateway may reach enough of

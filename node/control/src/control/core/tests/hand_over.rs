@@ -84,6 +84,22 @@ impl Rig {
         matches!(&self.answers[&ticket], Ok(Reply::Renewed(it)) if !it.results.is_empty())
     }
 
+    /// If the partner may open the volume, returns how long the old lease may last.
+    fn partner_opens(&mut self) -> Option<u64> {
+        let open = Request::Open {
+            request: self.request(),
+            volume: VOLUME,
+            gateway: "b".into(),
+            take_over: false,
+        };
+        let ticket = self.ask(Request::FromGateway(Software::current(), Box::new(open)));
+        self.answer(&[MsgAppend]);
+        match &self.answers[&ticket] {
+            Ok(Reply::Opened(opened)) => Some(opened.old_lease_ms),
+            _ => None,
+        }
+    }
+
     /// Whether the owner may evict both replicas now.
     fn evicts(&mut self) -> bool {
         let command = Command::ChangeSet {
@@ -109,6 +125,30 @@ fn an_owner_that_has_lost_its_links_is_replaced_and_evicts_nothing() {
     assert_eq!(rig.volume().export.as_deref(), Some("b"));
     rig.pass(5_000);
     assert!(!rig.evicts());
+}
+
+#[test]
+fn the_successor_of_an_owner_that_releases_its_session_waits_for_no_lease() {
+    let mut rig = Rig::with_partner();
+    rig.owner_reports(Some(ReasonCode::ConnectionLost));
+    assert_eq!(rig.partner_opens(), None);
+    let close = Command::CloseSession {
+        volume: VOLUME,
+        epoch: Epoch(1),
+        clean: false,
+    };
+    let request = rig.request();
+    rig.ask(Request::Lead(request, close));
+    rig.answer(&[MsgAppend]);
+    assert_eq!(rig.partner_opens(), Some(0));
+}
+
+#[test]
+fn the_successor_of_a_silent_owner_opens_under_its_lease() {
+    let mut rig = Rig::with_partner();
+    rig.owner_reports(Some(ReasonCode::ConnectionLost));
+    rig.pass(3_000);
+    assert!(rig.partner_opens() > Some(3_000));
 }
 
 #[test]
