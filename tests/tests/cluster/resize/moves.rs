@@ -152,7 +152,7 @@ async fn volume_outgrows_its_largest_pool_by_the_commands_in_the_refusal() {
     {
         run(&cluster, command);
     }
-    run(&cluster, "delete-snapshot db@wide --yes");
+    run(&cluster, "delete-snapshot db@wide");
     assert_same("the clone", &exported(&cluster, "wide"), &expected);
     says(
         &run(&cluster, "resize-volume wide --size 96MiB"),
