@@ -11,8 +11,8 @@ use crate::rng::Rng;
 use crate::world::{MS, SECOND, World};
 
 /// These turns of other volumes take 40 s, which is longer than any request may take.
-const QUEUED_TURNS: usize = 200;
-const TURN_MS: u64 = 50;
+const QUEUED_TURNS: usize = 400;
+const TURN_MS: u64 = 25;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Background {

@@ -17,7 +17,7 @@ pub const MAX_TURNS: usize = 8;
 pub(super) const EXPIRY_MS: u64 = 1_000;
 /// The most that a turn is charged, and so the source of the guaranteed rate. A longer turn has
 /// mostly waited for the volumes' requests, for another disk or for the network.
-pub(crate) const MAX_COST_MS: u64 = 50;
+pub(crate) const MAX_COST_MS: u64 = 25;
 /// The charge until turns have been measured.
 const FIRST_COST_MS: u64 = 10;
 /// One turn in this many goes to upkeep, if any waits.
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn slow_turns_keep_a_guaranteed_rate() {
-        assert_eq!(rate(25, 900), 5);
+        assert_eq!(rate(25, 900), 10);
     }
 
     #[test]
