@@ -105,10 +105,11 @@ impl Isolated {
         ]);
         command.arg(format!("--blocksize={}", self.block_bytes));
         command.arg(format!("--add=nbd://?socket={}", site.socket().display()));
-        command.arg(format!(
-            "--option=ro,nosuid,nodev,noexec,fsname={}",
-            site.private().display()
-        ));
+        // guestmount escapes commas, so each option needs its own flag.
+        let source = format!("fsname={}", site.private().display());
+        for option in ["ro", "nosuid", "nodev", "noexec", &source] {
+            command.args(["--option", option]);
+        }
         command.arg("--pid-file").arg(site.pid_file());
         match device {
             Some(device) => command.arg(format!("--mount={device}:/:ro")),
