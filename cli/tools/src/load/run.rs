@@ -373,15 +373,15 @@ impl Load {
     /// Returns a function that makes one cached write. No other write of its sectors may be in
     /// flight, so they must lie outside [`LoadSpec::area`].
     #[doc(hidden)]
-    pub fn writer(&self) -> impl Fn(Sectors) -> Command + Send + use<> {
+    pub fn writer(&self) -> Box<dyn Fn(Sectors) -> Command + Send> {
         let shared = self.shared.clone();
-        move |range| {
+        Box::new(move |range| {
             let shared = shared.clone();
             Box::pin(async move {
                 let writing = lock(&shared.history).begin_write(range);
                 write(&shared, 0, writing, Durability::Cached).await
             })
-        }
+        })
     }
 
     /// Reads these sectors. [`Self::check`] reports wrong bytes.
