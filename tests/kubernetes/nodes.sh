@@ -6,6 +6,8 @@
 SUBNET=10.0.0
 SECOND_SUBNET=10.0.1
 ROOT_DISK_SIZE=8G
+# A cgroup would otherwise weigh as much as one thread, and a busy machine would starve the node until raft fails.
+CPU_SHARES=8192
 
 add_networks() {
     local index=0 subnet
@@ -36,6 +38,7 @@ join_cgroups() {
         for file in cpuset.{cpus,mems}; do
             [ ! -e "$parent/$file" ] || cat "$parent/$file" >"$parent/$cgroup-$1/$file"
         done
+        [ ! -e "$parent/cpu.shares" ] || echo $CPU_SHARES >"$parent/$cgroup-$1/cpu.shares"
         echo $BASHPID >"$parent/$cgroup-$1/cgroup.procs"
     done
 }
