@@ -470,7 +470,11 @@ fn members_take_their_zones_and_find_each_other_after_all_addresses_change() {
         kubernetes.start(node, host);
     }
     kubernetes.wait_ready();
-    says(&kubernetes.exec("a", &["show-node", "b"]), &["zone-b"]);
+    wait_for("the zone of b", || {
+        let status = stdout(&kubernetes.try_exec("a", &["status", "--json"]));
+        let status: Value = serde_json::from_str(&status).ok()?;
+        (status["healing"]["zones"]["b"] == "zone-b").then_some(())
+    });
 
     kubernetes.delete_pod("c");
     let status = wait_for("advice about the stopped member", || {
