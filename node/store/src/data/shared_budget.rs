@@ -89,6 +89,11 @@ impl SharedBudget {
         turn
     }
 
+    /// Like [`Self::turn`], but withdraws the request after `limit`.
+    pub(super) async fn turn_within(self: &Arc<Self>, rank: Rank, limit: Duration) -> Option<Turn> {
+        tokio::time::timeout(limit, self.turn(rank)).await.ok()
+    }
+
     /// Applies a change, grants the turns that are due, and sets a timer for the next one.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().expect("not poisoned");
@@ -144,5 +149,28 @@ impl Drop for Turn {
     fn drop(&mut self) {
         self.budget
             .change(|state| state.budget.end(self.id, self.worked_ms));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_that_times_out_leaves_the_queue() {
+            let budget = Budgets::new().of("pool");
+            // A grant in the far future keeps the next turn from becoming due.
+            let busy = Load {
+                last_request_ms: u64::MAX / 2,
+                share_percent: 1,
+            };
+            budget.on_foreground(busy.last_request_ms);
+            budget.change(|state| {
+                state.budget.ask(Rank::Upkeep, oneshot::channel().0);
+                assert!(state.budget.grant(now_ms() + 3_600_000, busy).is_some());
+            });
+            let limit = Duration::from_millis(1);
+            assert!(budget.turn_within(Rank::Upkeep, limit).await.is_none());
+            assert_eq!(budget.change(|state| state.budget.due_at(busy)), None);
     }
 }

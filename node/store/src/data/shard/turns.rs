@@ -15,6 +15,9 @@ use crate::replica::Input;
 const MAX_CONN_TURNS: usize = 16 * MAX_CHANNELS;
 /// A read is also charged for sending its data, which happens after its turn.
 const SENT_BLOCKS_PER_MS: u32 = 64;
+/// A read goes ahead without a turn after this time. Its reader would ignore the reply after 10 s,
+/// and send the read again.
+const MAX_READ_WAIT: Duration = Duration::from_secs(5);
 
 /// A request that waits for a turn.
 struct Asker {
@@ -98,7 +101,7 @@ impl Asker {
         let turn = tokio::select! {
             biased;
             _ = &mut self.ended => return,
-            turn = self.cell.budget().turn(Rank::Upkeep) => turn,
+            turn = self.cell.budget().turn_within(Rank::Upkeep, MAX_READ_WAIT) => turn,
         };
         if let Some(code) = self.cell.refusal() {
             return self.refuse(code);
@@ -122,7 +125,9 @@ impl Asker {
             thread.pump();
         });
         let _ = self.ended.await;
-        turn.end((count / SENT_BLOCKS_PER_MS).into());
+        if let Some(turn) = turn {
+            turn.end((count / SENT_BLOCKS_PER_MS).into());
+        }
     }
 
     fn refuse(&self, code: Code) {
