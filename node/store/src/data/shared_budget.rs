@@ -158,19 +158,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_that_times_out_leaves_the_queue() {
-            let budget = Budgets::new().of("pool");
-            // A grant in the far future keeps the next turn from becoming due.
-            let busy = Load {
-                last_request_ms: u64::MAX / 2,
-                share_percent: 1,
-            };
-            budget.on_foreground(busy.last_request_ms);
-            budget.change(|state| {
-                state.budget.ask(Rank::Upkeep, oneshot::channel().0);
-                assert!(state.budget.grant(now_ms() + 3_600_000, busy).is_some());
-            });
-            let limit = Duration::from_millis(1);
-            assert!(budget.turn_within(Rank::Upkeep, limit).await.is_none());
-            assert_eq!(budget.change(|state| state.budget.due_at(busy)), None);
+        let budget = Budgets::new().of("pool");
+        // A grant in the far future keeps the next turn from becoming due.
+        let busy = Load {
+            last_request_ms: u64::MAX / 2,
+            share_percent: 1,
+        };
+        budget.on_foreground(busy.last_request_ms);
+        budget.change(|state| {
+            state.budget.ask(Rank::Upkeep, oneshot::channel().0);
+            assert!(state.budget.grant(now_ms() + 3_600_000, busy).is_some());
+        });
+        let limit = Duration::from_millis(1);
+        assert!(budget.turn_within(Rank::Upkeep, limit).await.is_none());
+        assert_eq!(budget.change(|state| state.budget.due_at(busy)), None);
     }
 }
