@@ -153,7 +153,19 @@ fn show_plan(args: &ResizeArgs, plan: &ResizePlan) {
         size::show(plan.previous_bytes),
         size::show(plan.size_bytes)
     );
-    if plan.moves.is_empty() {
+    if let Some(earlier) = plan.replaced_bytes {
+        render::line(format!(
+            "the request for {} would be withdrawn",
+            size::show(earlier)
+        ));
+    }
+    if plan.size_bytes == plan.previous_bytes {
+        render::line(format!(
+            "volume {} already has {}",
+            args.name,
+            size::show(plan.size_bytes)
+        ));
+    } else if plan.moves.is_empty() {
         render::line(format!("{growth}, and no replica would move"));
     } else {
         render::line(format!("{growth} after these moves:"));

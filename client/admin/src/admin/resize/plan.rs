@@ -15,6 +15,8 @@ use crate::admin::{Admin, Error, Operation, state};
 pub struct ResizePlan {
     pub previous_bytes: u64,
     pub size_bytes: u64,
+    /// The size of an earlier request that this request would withdraw.
+    pub replaced_bytes: Option<u64>,
     pub moves: Vec<ResizeCopy>,
     /// The names of the volumes in the trash that may be purged for the room.
     pub may_purge: Vec<String>,
@@ -77,6 +79,10 @@ fn plan(
     Ok(ResizePlan {
         previous_bytes: volume.size,
         size_bytes,
+        replaced_bytes: volume
+            .resize
+            .requested()
+            .filter(|earlier| *earlier != size_bytes),
         moves: copies(view, volume, &moves),
         may_purge: entries
             .iter()
