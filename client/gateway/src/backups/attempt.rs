@@ -226,19 +226,29 @@ impl Attempt {
             epoch: self.job.epoch,
             step,
         };
-        match self.context.control.report_job(&report).await {
-            Ok(_) => Ok(()),
-            Err(ControlError::Refused(
-                Refusal::WrongState {
-                    kind: ObjectKind::Job,
-                    ..
-                }
-                | Refusal::NotFound {
-                    kind: ObjectKind::Job,
-                    ..
-                },
-            )) => Err(Error::Superseded),
-            Err(error) => Err(Error::transient(error)),
+        let control = self.context.control.with_codes();
+        let Err(error) = control.report_job(&report).await else {
+            return Ok(());
+        };
+        match (error.refusal(), &error) {
+            (
+                Some(
+                    Refusal::WrongState {
+                        kind: ObjectKind::Job,
+                        ..
+                    }
+                    | Refusal::NotFound {
+                        kind: ObjectKind::Job,
+                        ..
+                    },
+                ),
+                _,
+            ) => Err(Error::Superseded),
+            // Only the explanation says why no replica can move to make room.
+            (Some(Refusal::NoSpace { .. }), ControlError::Explained(explanation)) => {
+                Err(Error::transient(explanation.cause()))
+            }
+            _ => Err(Error::transient(&error)),
         }
     }
 
@@ -256,19 +266,25 @@ impl Attempt {
 
     /// The current metadata, confirmed by a quorum, and the job's checkpoint in it.
     pub async fn read(&self) -> Result<(ClusterView, Option<String>), Error> {
-        let view = self
+        let (status, checkpoint) = self.read_status().await?;
+        Ok((status.view, checkpoint))
+    }
+
+    /// Like [`Self::read`], with what the leader observes.
+    pub async fn read_status(&self) -> Result<(ClusterStatus, Option<String>), Error> {
+        let status = self
             .context
             .control
             .status(false)
             .await
-            .map_err(Error::transient)?
-            .view;
-        let job = view
+            .map_err(Error::transient)?;
+        let job = status
+            .view
             .backups
             .job(self.job.id)
             .filter(|job| job.state.is_active() && job.epoch == self.job.epoch);
         let checkpoint = job.ok_or(Error::Superseded)?.checkpoint.clone();
-        Ok((view, checkpoint))
+        Ok((status, checkpoint))
     }
 
     /// Opens the job's repository, or reports that it has vanished.

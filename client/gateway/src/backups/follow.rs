@@ -14,13 +14,13 @@ use proto_cluster::cluster::*;
 use tokio::time::{sleep, timeout};
 
 use super::attempt::{Attempt, Outcome};
+use super::growth::grow;
 use super::volumes::{self, Contents, Filler, classify};
 use super::work::open_reader;
 
 /// The time between two listings of the repository.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// How often, and how long, the job asks whether the cluster has resized a volume or completed a
-/// snapshot.
+/// How often, and how long, the job asks whether the cluster has completed a snapshot.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_ATTEMPTS: u32 = 600;
 
@@ -135,17 +135,7 @@ async fn update(
     for (position, (member, reader)) in standby.members.iter().zip(&readers).enumerate() {
         let volume = volumes::find(&view, member.volume)?;
         if volume.size < reader.size() {
-            attempt
-                .report(JobStep::Grow {
-                    volume: volume.id,
-                    size: reader.size(),
-                })
-                .await?;
-            let has_grown = |view: &ClusterView| {
-                view.volume(volume.id)
-                    .is_some_and(|it| it.size >= reader.size())
-            };
-            wait(attempt, "growing", &has_grown).await?;
+            grow(attempt, volume.id, reader.size()).await?;
         }
         // A forced recovery may have lost blocks of the head too.
         let base = if is_stuck || volume.snapshots.damaged > 0 {

@@ -8,6 +8,7 @@
 //! | `runner` | starts and stops jobs as the metadata changes, and renews and releases holds |
 //! | `attempt` | one gateway's attempt at a job: reports and retries |
 //! | `work`, `verification`, `follow` | the jobs |
+//! | `growth` | grows a standby for its next backup |
 //! | `retention` | deletes expired backups |
 //! | `volumes` | snapshots and volumes as a transfer's source and destination |
 //! | `live` | reads the backup of a live restore (B8) |
@@ -15,6 +16,7 @@
 mod attempt;
 mod decide;
 mod follow;
+mod growth;
 mod live;
 mod repositories;
 mod retention;

@@ -1,6 +1,7 @@
 //! Two clusters that share only a repository.
 
 use super::*;
+use crate::resize::moves::add_spare_pool;
 
 /// Checks the volume's contents, and changes them.
 async fn check_and_write(cluster: &TestCluster, volume: &str, image: Vec<u8>, seed: u8) -> Vec<u8> {
@@ -171,4 +172,46 @@ async fn primary_takes_its_role_back_from_a_discarded_promotion() {
         "is the primary",
     );
     Disk::open(&cluster, "db", data).await.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_that_moves_to_grow_is_not_failing_and_is_promoted_with_the_newest_backup() {
+    let cluster = TestCluster::one_node(&["--pool-size", "256MiB"]);
+    let files = Files::new();
+    files.import(&cluster, &vec![7; 48 * MIB], "db --replicas 1 --stripes 1");
+    run(
+        &cluster,
+        &format!("add-repository shared {}", files.repository()),
+    );
+    run(&cluster, "backup-volume db --to shared");
+    run(&cluster, "follow-volume shared/db copy");
+    run(&cluster, "set-cluster --rebuild-limit 1MiB");
+    run(&cluster, "resize-volume db --size 160MiB");
+    run(&cluster, "backup-volume db --to shared");
+    let wait_listed = |words: &str| {
+        wait_for(words, || {
+            run(&cluster, "list-jobs").contains(words).then_some(())
+        });
+    };
+    wait_listed("the largest size that fits");
+
+    add_spare_pool(&cluster, "node-1", "256MiB");
+    wait_listed("job resize:copy is moving replicas");
+    refused(
+        &cluster,
+        "cancel-job resize:copy",
+        "wrong-state",
+        "cannot be cancelled",
+    );
+    says(
+        &run(&cluster, "resize-volume copy --size 48MiB --dry-run"),
+        &["160 MiB would be withdrawn", "already has 48 MiB"],
+    );
+    run(&cluster, "set-cluster --rebuild-limit none");
+    run(&cluster, "promote-volume copy --force");
+    assert_same(
+        "the copy",
+        &exported(&cluster, "copy"),
+        &exported(&cluster, "db"),
+    );
 }

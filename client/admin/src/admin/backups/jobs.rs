@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::locks::check_lock;
 use super::{BackupName, able_gateways, repository};
+use crate::admin::jobs::growth_words;
 use crate::admin::snapshots::group;
 use crate::admin::{Admin, CreateSnapshot, Error, ErrorKind, NewName, Operation, Result, Step};
 
@@ -85,7 +86,8 @@ pub(super) fn step_of(status: &ClusterStatus, job: &BackupJob) -> Step {
         (Err(error), ..) => Some(format!("waiting: {}", error.message)),
         (_, Some(earlier), _) => Some(format!("waiting for job {}", short_id(earlier.id))),
         (.., Some(failure)) => Some(format!("retrying: {}", failure.message)),
-        _ => (job.state == JobState::Waiting).then(|| "waiting for its turn".to_owned()),
+        _ if job.state == JobState::Waiting => Some("waiting for its turn".to_owned()),
+        _ => growth_words(&status.view, job),
     };
     Step::Transferring {
         done_bytes: job.progress.done_bytes,

@@ -15,9 +15,11 @@ mod tests;
 
 use proto_base::id::VolumeId;
 use proto_base::text::printable;
-use proto_cluster::cluster::{BackupJob, ClusterStatus, NextStep, ObjectKind, Refusal};
+use proto_cluster::cluster::{BackupJob, ClusterStatus, NextStep, ObjectKind, Refusal, short_id};
 
 pub use self::id::JobId;
+pub(super) use self::repository::growth_words;
+use self::repository::update_with_resize;
 pub use self::repository::{job_obstacle, job_words, restore_words};
 pub use self::view::ListedJob;
 use super::{Admin, Error, ErrorKind, JobRequest, Operation, Result, find_job, state};
@@ -95,6 +97,13 @@ fn plan(status: &ClusterStatus, id: &JobId, if_ended: IfEnded) -> Result<Cancell
         },
         JobId::Resize(name) => {
             let volume = state::volume(status, &name)?;
+            // The update would request the size again, and the copy would start from the beginning.
+            if let Some(update) = update_with_resize(&status.view, volume) {
+                return Err(refused().next(format!(
+                    "first cancel job {}, which updates this standby",
+                    short_id(update.id)
+                )));
+            }
             return Ok(Cancellation::Resize {
                 volume: volume.id,
                 size_bytes: volume.size,

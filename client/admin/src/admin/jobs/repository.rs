@@ -3,7 +3,7 @@
 use proto_base::size;
 use proto_base::text::printable;
 use proto_cluster::cluster::{
-    BackupJob, ClusterStatus, GatewayStatus, JobState, JobWork, VolumeInfo, short_id,
+    BackupJob, ClusterStatus, ClusterView, GatewayStatus, JobState, JobWork, VolumeInfo, short_id,
 };
 use proto_cluster::level::FeatureLevel;
 
@@ -54,6 +54,32 @@ pub fn job_obstacle(status: &ClusterStatus, job: &BackupJob) -> Option<String> {
         .map(|failure| printable(&failure.message))
 }
 
+/// The active update of a standby whose replicas are moving for a resize.
+pub(super) fn update_with_resize<'a>(
+    view: &'a ClusterView,
+    volume: &VolumeInfo,
+) -> Option<&'a BackupJob> {
+    let standby = view.backups.standby_of(volume.id)?;
+    if volume.resize.wanted.is_none() || standby.target().is_none() {
+        return None;
+    }
+    view.backups.writer_of(volume.id)
+}
+
+/// Names the resize of a standby that the job is updating. The job's own figures stand still
+/// meanwhile.
+pub(in crate::admin) fn growth_words(view: &ClusterView, job: &BackupJob) -> Option<String> {
+    let targets = job.work.targets();
+    let growing = targets
+        .iter()
+        .filter_map(|id| view.volume(*id))
+        .find(|volume| update_with_resize(view, volume).is_some())?;
+    Some(format!(
+        "job resize:{} is moving replicas so that the standby can grow",
+        growing.name
+    ))
+}
+
 /// A job's progress or result in words.
 pub fn job_words(status: &ClusterStatus, job: &BackupJob) -> String {
     let backups = &status.view.backups;
@@ -90,11 +116,14 @@ pub fn job_words(status: &ClusterStatus, job: &BackupJob) -> String {
         _ if standby.is_some_and(|standby| standby.target().is_none()) => {
             "waiting for the next backup".to_owned()
         }
-        _ if progress.total_bytes == 0 => "starting".to_owned(),
-        _ => format!(
-            "{}; {moved}",
-            percent(progress.done_bytes, progress.total_bytes)
-        ),
+        _ => match growth_words(&status.view, job) {
+            Some(words) => words,
+            None if progress.total_bytes == 0 => "starting".to_owned(),
+            None => format!(
+                "{}; {moved}",
+                percent(progress.done_bytes, progress.total_bytes)
+            ),
+        },
     }
 }
 

@@ -8,7 +8,7 @@ use proto_cluster::cluster::{
 };
 
 use super::id::{has_import, is_enabling_tls};
-use super::{JobId, job_obstacle, job_words, restore_words};
+use super::{JobId, job_obstacle, job_words, restore_words, update_with_resize};
 use crate::admin::{Estimator, find_job};
 
 /// Long-running work of any kind.
@@ -180,7 +180,7 @@ impl ListedJob {
             },
             progress: Some(left.done),
             summary: left.summary,
-            cancellable: true,
+            cancellable: update_with_resize(&status.view, volume).is_none(),
             started_unix_ms: resize.wanted.as_ref().map(|it| it.started_unix_ms),
             ..self
         }
