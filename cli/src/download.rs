@@ -57,6 +57,7 @@ impl VolumeSecretArgs {
 pub(crate) struct Download {
     reader: Reader,
     key: Option<Arc<VolumeKey>>,
+    /// The present outage has been reported.
     has_warned: AtomicBool,
 }
 
@@ -89,6 +90,7 @@ impl Download {
 
     async fn retrying<'a, T>(&'a self, request: impl Fn() -> Reply<'a, T>) -> Outcome<T> {
         let began = Instant::now();
+        let mut has_retried = false;
         loop {
             match request().await {
                 Err(error) if error.is_transient() && began.elapsed() < OUTAGE_TIMEOUT => {
@@ -99,8 +101,18 @@ impl Download {
                         ));
                     }
                 }
-                result => return Ok(result?),
+                result => {
+                    // A first attempt may be served from the cache, which says nothing about the store.
+                    if has_retried
+                        && result.is_ok()
+                        && self.has_warned.swap(false, Ordering::Relaxed)
+                    {
+                        render::aside("the repository is available again");
+                    }
+                    return Ok(result?);
+                }
             }
+            has_retried = true;
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }

@@ -173,6 +173,27 @@ fn damage_fails_only_its_own_file_and_a_pruned_backup_fails_instead_of_reading_z
 }
 
 #[test]
+fn every_outage_of_the_repository_is_reported_and_so_is_its_end() {
+    browsing(
+        r#"
+        for outage in 1 2; do head -c 8M /dev/urandom >files/$outage; done
+        make_ext4; import image db; back_up
+        cp -a repo store
+        browse db@latest --from store --key-file key
+        has_said() { [ "$(grep -c "$1" browse.log)" -ge $outage ]; }
+        for outage in 1 2; do
+            mv store away
+            cmp -i 6M -n 4096 files/$outage "$old/$outage" & reader=$!
+            eventually has_said 'retrying for'
+            mv away store
+            wait $reader
+            eventually has_said 'available again'
+        done
+        ctrl_c"#,
+    );
+}
+
+#[test]
 fn bad_input_to_browse_names_its_cause_and_leaves_nothing() {
     browsing(
         r#"
