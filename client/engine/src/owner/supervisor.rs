@@ -113,8 +113,10 @@ enum Phase {
     Serving {
         check_at: Option<u64>,
     },
+    /// `check_at` is set while hosts may be waiting here instead of failing over.
     Closing {
         deadline: u64,
+        check_at: Option<u64>,
     },
     Aborting {
         deadline: u64,
@@ -149,7 +151,10 @@ impl SessionSupervisor {
     pub fn wake_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Serving { check_at } => check_at,
-            Phase::Closing { deadline } | Phase::Aborting { deadline } => Some(deadline),
+            Phase::Closing { deadline, check_at } => {
+                Some(check_at.map_or(deadline, |at| at.min(deadline)))
+            }
+            Phase::Aborting { deadline } => Some(deadline),
             Phase::Ended => None,
         }
     }
@@ -160,15 +165,27 @@ impl SessionSupervisor {
             (Phase::Serving { check_at }, SupervisorInput::Observed(conditions)) => {
                 self.serve(now, check_at.is_some(), conditions, out);
             }
-            (Phase::Closing { deadline }, SupervisorInput::Observed(_)) if now >= deadline => {
+            (Phase::Closing { deadline, .. }, SupervisorInput::Observed(_)) if now >= deadline => {
                 self.phase = Phase::Aborting {
                     deadline: now + STOP_TIMEOUT_MS,
                 };
                 out.push(SupervisorOutput::Abort);
             }
-            (Phase::Closing { deadline }, SupervisorInput::Observed(conditions)) => {
+            (
+                Phase::Closing {
+                    deadline,
+                    mut check_at,
+                },
+                SupervisorInput::Observed(conditions),
+            ) => {
+                // A gateway that only receives learns of the take-over, but can finish no request.
+                check_at = check_at.map(|at| at.max(self.cut_off_at(conditions)));
+                if check_at.take_if(|at| now >= *at).is_some() {
+                    out.push(SupervisorOutput::Hosts(HostAction::Disconnect));
+                }
                 self.phase = Phase::Closing {
                     deadline: deadline.min(now + conditions.close_timeout_ms()),
+                    check_at,
                 };
             }
             (Phase::Aborting { deadline }, SupervisorInput::Observed(_)) if now >= deadline => {
@@ -184,6 +201,17 @@ impl SessionSupervisor {
         }
     }
 
+    /// When a gateway without a lease drops its hosts. If it kept answering pings and path checks,
+    /// multipath initiators would never fail over to the gateway that may have taken over.
+    fn cut_off_at(&self, conditions: Conditions) -> u64 {
+        let grace_ms = if conditions.has_partner {
+            TAKE_OVER_MS
+        } else {
+            LEASE_MS
+        };
+        (conditions.lease_until + grace_ms).max(self.opened_at + LEASE_MS)
+    }
+
     fn serve(
         &mut self,
         now: u64,
@@ -192,14 +220,7 @@ impl SessionSupervisor {
         out: &mut Vec<SupervisorOutput>,
     ) {
         if conditions.want == Want::Export {
-            // An isolated gateway cannot learn that another one has taken over. If it kept
-            // answering pings and path checks, multipath initiators would never fail over.
-            let grace_ms = if conditions.has_partner {
-                TAKE_OVER_MS
-            } else {
-                LEASE_MS
-            };
-            let cut_off_at = (conditions.lease_until + grace_ms).max(self.opened_at + LEASE_MS);
+            let cut_off_at = self.cut_off_at(conditions);
             let is_path = now < cut_off_at || !conditions.has_other_gateway;
             let was_offered = self.is_offered;
             if is_path {
@@ -219,6 +240,8 @@ impl SessionSupervisor {
             self.withdraw(out);
             self.phase = Phase::Closing {
                 deadline: now + conditions.close_timeout_ms(),
+                check_at: (was_exported && conditions.has_other_gateway)
+                    .then_some(now + LEASE_CHECK_MS),
             };
             out.push(SupervisorOutput::Hosts(HostAction::Close));
         }
@@ -308,6 +331,22 @@ mod tests {
             step(&mut supervisor, 21_500, paired()),
             "[Hosts(Withdraw), Hosts(Disconnect)]"
         );
+    }
+
+    #[test]
+    fn isolated_gateway_drops_its_hosts_during_a_close_too() {
+        let mut supervisor = SessionSupervisor::new(0);
+        let unwanted = || observed(Want::Nothing, 5_000);
+        step(&mut supervisor, 0, observed(Want::Export, 5_000));
+        step(&mut supervisor, 5_000, unwanted());
+        assert_eq!(step(&mut supervisor, 5_500, unwanted()), "[]");
+        let cut_off_at = 5_000 + LEASE_MS;
+        assert_eq!(supervisor.wake_at(), Some(cut_off_at));
+        assert_eq!(
+            step(&mut supervisor, cut_off_at, unwanted()),
+            "[Hosts(Disconnect)]"
+        );
+        assert_eq!(supervisor.wake_at(), Some(5_000 + CLOSE_TIMEOUT_MS));
     }
 
     #[test]
