@@ -81,6 +81,8 @@ mod tests {
     #[test]
     fn a_stream_survives_reordering_and_other_reads() {
         let reads = (0..100).flat_map(|at| [at ^ 1, 1000 + at * 10]);
-        assert_eq!(prefetched(reads), Vec::from_iter(4..116));
+        // Segment 5 is read before the window reaches it.
+        let expected = (4..116).filter(|at| *at != 5);
+        assert_eq!(prefetched(reads), Vec::from_iter(expected));
     }
 }
