@@ -278,7 +278,6 @@ impl World {
             .iter()
             .any(|output| matches!(output, SupervisorOutput::Hosts(HostAction::Close)));
         session.wants_close |= wants_close;
-        let is_handed_over = session.is_handed_over;
         for output in outputs {
             match output {
                 SupervisorOutput::Hosts(HostAction::Close) => {
@@ -289,10 +288,7 @@ impl World {
                     self.env.log(|| format!("gateway {gateway}: {action:?}"))
                 }
                 SupervisorOutput::Abort => {
-                    // A hand-over aborts a close long before it would be late.
-                    if !is_handed_over {
-                        self.check_late_close(gateway);
-                    }
+                    self.check_late_close(gateway);
                     self.supervise(
                         gateway,
                         volume,
