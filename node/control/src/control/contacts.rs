@@ -59,6 +59,8 @@ impl Contact {
 pub(super) struct Contacts {
     peers: BTreeMap<u64, Contact>,
     ticked_at: BootMs,
+    /// When the last pause of this process ended.
+    resumed_at: BootMs,
 }
 
 impl Contacts {
@@ -95,6 +97,9 @@ impl Contacts {
     /// peer's process has ended, which stalls nothing.
     pub fn tick(&mut self, now: BootMs, leading_since: Option<BootMs>) {
         let was_paused = now > std::mem::replace(&mut self.ticked_at, now) + LOCAL_PAUSE_MS;
+        if was_paused {
+            self.resumed_at = now;
+        }
         for peer in self.peers.values_mut() {
             if peer.is_up && now > peer.heard_at + DOWN_AFTER_MS {
                 peer.set_up(now, false);
@@ -135,6 +140,15 @@ impl Contacts {
         let peer = self.peers.get(&id)?;
         peer.steady_since
             .filter(|_| now <= peer.heard_at + ANSWERING_WITHIN_MS)
+    }
+
+    /// Since when this process has run without a pause. A request can precede the first tick after one.
+    pub fn running_since(&self, now: BootMs) -> BootMs {
+        if now > self.ticked_at + LOCAL_PAUSE_MS {
+            now
+        } else {
+            self.resumed_at
+        }
     }
 
     /// What is wrong with a peer that answers.
@@ -185,6 +199,17 @@ mod tests {
             let problem = self.contacts.problem(self.now, PEER);
             (self.contacts.is_up(PEER), problem.map(|it| it.code))
         }
+    }
+
+    #[test]
+    fn own_pause_counts_before_and_after_the_next_tick() {
+        let mut contacts = Contacts::default();
+        contacts.tick(100, Some(0));
+        assert_eq!(contacts.running_since(150), 0);
+        assert_eq!(contacts.running_since(9_000), 9_000);
+        contacts.tick(9_050, Some(0));
+        contacts.tick(9_150, Some(0));
+        assert_eq!(contacts.running_since(9_200), 9_050);
     }
 
     #[test]

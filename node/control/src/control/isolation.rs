@@ -10,6 +10,8 @@ use proto_cluster::network::{LinkFault, Network};
 const DETECTION_SLACK_MS: u64 = 1_000;
 /// A connection that was only reset is back in the owner's report within this time.
 const RECONNECT_MS: u64 = 700;
+/// For this long after a node's return, a failing probe may still describe its outage.
+const STALE_PROBE_MS: u64 = 2_000;
 
 /// Whether a mirror with only so many replicas has lost most of them, or cannot write.
 pub(super) fn is_too_few(volume: &VolumeInfo, mirror: &MirrorInfo, replicas: usize) -> bool {
@@ -127,7 +129,9 @@ impl Connectivity<'_> {
             // Probes take seconds, so the owner's word is enough while writes wait.
             let is_urgent = is_unwritable || in_sync.any(|it| self.is_lost(mirror, it));
             let is_owners_fault = |replica: &ReplicaInfo| {
-                self.is_probe_failing(self.owner, replica.node)
+                let is_fresh =
+                    (self.steady_ms)(replica.node).is_some_and(|ms| ms >= STALE_PROBE_MS);
+                is_fresh && self.is_probe_failing(self.owner, replica.node)
                     || is_urgent && !self.needs_probes && self.stays_disconnected(mirror, replica)
             };
             let usable: Vec<&ReplicaInfo> = mirror

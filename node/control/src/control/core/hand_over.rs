@@ -83,7 +83,8 @@ impl ControlCore {
         }
         let steady_ms = |node: NodeId| {
             let since = if node == self.id {
-                self.leases.leading_since()
+                let running_since = self.contacts.running_since(now.boot_ms);
+                self.leases.leading_since().map(|it| it.max(running_since))
             } else {
                 self.contacts.steady_since(now.boot_ms, node.0)
             };
