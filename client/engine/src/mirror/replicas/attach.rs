@@ -45,7 +45,7 @@ pub struct Attach {
     /// The replica has layout 7, and has not answered `ListRecent` yet.
     owes_recent: bool,
     recent_blocks: Option<RecentBlocks>,
-    /// It may lack cached writes outside its suspect regions, and has not been told otherwise yet (W9).
+    /// It may lack cached writes outside its suspect regions, until the gateway clears that loss (W9).
     has_unlisted_loss: bool,
     /// It has been asked to turn that loss into suspect regions.
     marks_loss: bool,
