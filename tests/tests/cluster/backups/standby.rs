@@ -178,7 +178,7 @@ async fn primary_takes_its_role_back_from_a_discarded_promotion() {
 async fn standby_that_moves_to_grow_is_not_failing_and_is_promoted_with_the_newest_backup() {
     let cluster = TestCluster::one_node(&["--pool-size", "256MiB"]);
     let files = Files::new();
-    files.import(&cluster, &vec![7; 48 * MIB], "db --replicas 1 --stripes 1");
+    files.import(&cluster, &vec![7; 48 * MIB], "db --replicas 1");
     run(
         &cluster,
         &format!("add-repository shared {}", files.repository()),
