@@ -26,6 +26,7 @@
 mod body;
 mod capabilities;
 mod checksums;
+mod filling;
 mod header;
 mod outgoing;
 mod reader;

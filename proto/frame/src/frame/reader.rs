@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use super::filling::Filling;
 use super::{FrameError, HEADER_LEN, Header, Reply, Request, checksum_ahead};
-use crate::runtime::{buffer, workers};
+use crate::runtime::workers;
 
 /// Read size for the shared buffer after a small frame, so that one system call fetches many
 /// frames.
@@ -40,7 +41,7 @@ pub struct FrameReader {
 struct Large {
     header: Header,
     body: Bytes,
-    payload: Vec<u8>,
+    payload: Filling,
 }
 
 /// An undecoded frame whose header checksum and lengths have been verified.
@@ -56,7 +57,7 @@ impl FrameReader {
     /// [`reply`](Self::reply) afterwards.
     pub fn space(&mut self) -> Limit<&mut (dyn BufMut + Send)> {
         if let Some(large) = &mut self.large {
-            let room = large.header.payload_len as usize - large.payload.len();
+            let room = large.payload.remaining_mut();
             return (&mut large.payload as &mut (dyn BufMut + Send)).limit(room);
         }
         let room = if self.after_small { READ_ROOM } else { PEEK };
@@ -65,6 +66,17 @@ impl FrameReader {
         }
         let room = room.min(self.common.capacity() - self.common.len());
         (&mut self.common as &mut (dyn BufMut + Send)).limit(room)
+    }
+
+    /// The next `bytes` bytes of a large payload, if it lacks as many.
+    pub(crate) fn payload_room(&mut self, bytes: usize) -> Option<&mut [u8]> {
+        self.large.as_mut()?.payload.missing().get_mut(..bytes)
+    }
+
+    /// The first `bytes` bytes of [`Self::payload_room`] have been written.
+    pub(crate) fn advance_payload(&mut self, bytes: usize) {
+        let large = self.large.as_mut().expect("a payload had room");
+        large.payload.advance(bytes);
     }
 
     /// The next header, if it is complete and its payload is not being read yet.
@@ -181,7 +193,7 @@ impl FrameReader {
     /// Removes the next frame from the buffers. Small payloads are slices of the shared buffer.
     fn split(&mut self) -> Result<Option<RawFrame>, FrameError> {
         if let Some(large) = &mut self.large {
-            if large.payload.len() < large.header.payload_len as usize {
+            if large.payload.has_remaining_mut() {
                 return Ok(None);
             }
             let Large {
@@ -193,7 +205,7 @@ impl FrameReader {
             return Ok(Some(RawFrame {
                 header,
                 body,
-                payload: buffer::freeze(payload),
+                payload: payload.finish(),
             }));
         }
         Ok(self.peek()?.and_then(|header| self.split_after(header)))
@@ -231,10 +243,10 @@ impl FrameReader {
                 .reserve(whole.min(HEADER_LEN + body + LARGE) - self.common.len());
             return None;
         }
-        let mut buffer = buffer::take(payload);
+        let mut buffer = Filling::new(payload);
         self.common.advance(HEADER_LEN);
         let body = self.common.split_to(body).freeze();
-        buffer.extend_from_slice(&self.common);
+        buffer.put_slice(&self.common);
         self.common.clear();
         self.large = Some(Large {
             header,

@@ -65,9 +65,14 @@ impl Key {
         self.sequence
     }
 
+    fn nonce(&self) -> [u8; 12] {
+        Nonce::new(&self.iv, self.sequence).0
+    }
+
     fn next_nonce(&mut self) -> [u8; 12] {
+        let nonce = self.nonce();
         self.sequence += 1;
-        Nonce::new(&self.iv, self.sequence - 1).0
+        nonce
     }
 
     /// Encrypts the next record's `body` in place, and returns its tag.
@@ -107,6 +112,28 @@ impl Key {
         };
         plain.map(|plain| &*plain).ok_or(Error::DecryptError)
     }
+
+    /// Like [`open`](Self::open), but into `plain`, which is as long as `body` without its tag.
+    pub fn open_into(
+        &mut self,
+        header: &[u8],
+        body: &mut [u8],
+        plain: &mut [u8],
+    ) -> Result<(), Error> {
+        use aws_lc_rs::aead::{Aad, Nonce};
+        let nonce = Nonce::assume_unique_for_key(self.nonce());
+        let Cipher::AwsLc(key) = &self.cipher else {
+            // ring decrypts only in place.
+            plain.copy_from_slice(self.open(header, body)?);
+            return Ok(());
+        };
+        self.sequence += 1;
+        let (text, tag) = body
+            .split_last_chunk::<TAG_BYTES>()
+            .ok_or(Error::DecryptError)?;
+        key.open_separate_gather(nonce, Aad::from(header), text, tag, plain)
+            .map_err(|_| Error::DecryptError)
+    }
 }
 
 #[cfg(test)]
@@ -129,9 +156,15 @@ mod tests {
             let tag = key(7, !use_ring).seal(b"head", &mut record).unwrap();
             record.extend(tag);
             let open = |sequence, header: &[u8], record: &[u8]| {
-                key(sequence, use_ring)
+                let in_place = key(sequence, use_ring)
                     .open(header, &mut record.to_vec())
-                    .map(<[u8]>::to_vec)
+                    .map(<[u8]>::to_vec);
+                let mut plain = vec![0; record.len().saturating_sub(TAG_BYTES)];
+                let mut other = key(sequence, use_ring);
+                let apart = other.open_into(header, &mut record.to_vec(), &mut plain);
+                assert_eq!(apart.map(|()| plain), in_place);
+                assert_eq!(other.records(), sequence + 1);
+                in_place
             };
             assert_eq!(open(7, b"head", &record), Ok(vec![5; 1000]));
             assert!(open(8, b"head", &record).is_err() && open(7, b"hand", &record).is_err());

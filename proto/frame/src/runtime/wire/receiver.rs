@@ -12,7 +12,7 @@ use tokio::net::tcp::OwnedReadHalf;
 use crate::frame::{FrameError, FrameReader};
 use crate::runtime::socket;
 use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
-use crate::tls::records::{MAX_RECORD_BYTES, Opener};
+use crate::tls::records::{MAX_RECORD_BYTES, Opener, Plaintext};
 
 /// The size of a read under TLS.
 const CIPHERTEXT_BYTES: usize = 128 << 10;
@@ -245,15 +245,34 @@ impl Decryption {
         reader: &mut FrameReader,
         drain: Drain,
     ) -> Result<usize, ReceiveError> {
-        self.opener.open(input, &mut |mut plaintext| {
-            while !plaintext.is_empty() {
-                let mut space = reader.space();
-                let (first, rest) = plaintext.split_at(plaintext.len().min(space.remaining_mut()));
-                space.put_slice(first);
-                plaintext = rest;
-                drain(reader)?;
-            }
-            Ok(())
-        })
+        self.opener.open(input, &mut Frames { reader, drain })
+    }
+}
+
+/// Makes frames of the plaintext.
+struct Frames<'a, 'b> {
+    reader: &'a mut FrameReader,
+    drain: Drain<'b>,
+}
+
+impl Plaintext for Frames<'_, '_> {
+    fn put(&mut self, mut bytes: &[u8]) -> Result<(), ReceiveError> {
+        while !bytes.is_empty() {
+            let mut space = self.reader.space();
+            let (first, rest) = bytes.split_at(bytes.len().min(space.remaining_mut()));
+            space.put_slice(first);
+            bytes = rest;
+            (self.drain)(self.reader)?;
+        }
+        Ok(())
+    }
+
+    fn room(&mut self, bytes: usize) -> Option<&mut [u8]> {
+        self.reader.payload_room(bytes)
+    }
+
+    /// This completes no frame, so there is nothing to drain.
+    fn advance(&mut self, bytes: usize) {
+        self.reader.advance_payload(bytes);
     }
 }

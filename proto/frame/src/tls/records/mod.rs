@@ -1,5 +1,5 @@
-//! TLS 1.3 records after the handshake (RFC 8446 §5), encrypted and decrypted in place, without
-//! I/O.
+//! TLS 1.3 records after the handshake (RFC 8446 §5), without I/O. They are encrypted in place, and
+//! decrypted in place or into the buffer of their payload.
 //!
 //! rustls does the handshake and derives every key. Its own record layer would copy each received
 //! byte three times, and would make both directions share a lock.
@@ -33,8 +33,15 @@ const DATA: u8 = 23;
 /// The start of a KeyUpdate message. One more byte says whether the peer must update its key too.
 const KEY_UPDATE: [u8; 4] = [24, 0, 0, 1];
 
-/// Takes the next bytes of the plaintext.
-pub(crate) type Deliver<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), ReceiveError>;
+/// Takes the plaintext of a connection.
+pub(crate) trait Plaintext {
+    /// Copies the next bytes.
+    fn put(&mut self, bytes: &[u8]) -> Result<(), ReceiveError>;
+    /// The final place of the next `bytes` bytes, if it is known and in one piece.
+    fn room(&mut self, bytes: usize) -> Option<&mut [u8]>;
+    /// The next `bytes` bytes are in that room, and are fewer than it has.
+    fn advance(&mut self, bytes: usize);
+}
 
 /// The key schedule, which rustls keeps.
 pub(super) trait Schedule: Send {
@@ -180,11 +187,15 @@ fn update_key(key: &mut Key, shared: &Shared, out: &mut Vec<u8>) -> Result<(), E
 impl Opener {
     /// Decrypts the whole records at the start of `input`, and returns their length. After an
     /// error, the connection must be closed.
-    pub fn open(&mut self, input: &mut [u8], deliver: Deliver) -> Result<usize, ReceiveError> {
+    pub fn open(
+        &mut self,
+        input: &mut [u8],
+        plaintext: &mut impl Plaintext,
+    ) -> Result<usize, ReceiveError> {
         let (key, shared) = match &mut self.0 {
             Direction::Own { key, shared } => (key, shared),
             Direction::Rustls(connection) => {
-                return pass_through(&mut lock(connection), input, deliver);
+                return pass_through(&mut lock(connection), input, plaintext);
             }
         };
         let mut used = 0;
@@ -200,19 +211,35 @@ impl Opener {
                 break;
             };
             used += bytes;
-            let plain = key.open(header, body)?;
-            if plain.len() > MAX_PLAIN_BYTES + 1 {
+            let plain_bytes = body.len().saturating_sub(TAG_BYTES);
+            if plain_bytes > MAX_PLAIN_BYTES + 1 {
                 return Err(Error::PeerSentOversizedRecord.into());
             }
-            // Zeroes may pad a record after its content type.
-            let end = plain.iter().rposition(|byte| *byte != 0);
-            match end.map(|end| (plain[end], &plain[..end])) {
-                Some((DATA, content)) => deliver(content)?,
-                other => on_control(key, shared, other)?,
+            if let Some(room) = plaintext.room(plain_bytes) {
+                // The next record overwrites the content type, and all of a record without data.
+                key.open_into(header, body, room)?;
+                match content_of(room) {
+                    Some((DATA, content)) => {
+                        let bytes = content.len();
+                        plaintext.advance(bytes);
+                    }
+                    other => on_control(key, shared, other)?,
+                }
+            } else {
+                match content_of(key.open(header, body)?) {
+                    Some((DATA, content)) => plaintext.put(content)?,
+                    other => on_control(key, shared, other)?,
+                }
             }
         }
         Ok(used)
     }
+}
+
+/// The type and the content of a decrypted record. Zeroes may pad it after its content type.
+fn content_of(plain: &[u8]) -> Option<(u8, &[u8])> {
+    let end = plain.iter().rposition(|byte| *byte != 0)?;
+    Some((plain[end], &plain[..end]))
 }
 
 /// md99's servers send no session tickets, so an alert and a KeyUpdate are the only other records.
@@ -239,18 +266,18 @@ fn on_control(
 fn pass_through(
     connection: &mut Connection,
     mut input: &[u8],
-    deliver: Deliver,
+    plaintext: &mut impl Plaintext,
 ) -> Result<usize, ReceiveError> {
     let all = input.len();
     loop {
         let state = connection.process_new_packets()?;
         let mut left = state.plaintext_bytes_to_read();
         while left > 0 {
-            let mut plaintext = connection.reader();
-            let chunk = plaintext.fill_buf()?;
+            let mut reader = connection.reader();
+            let chunk = reader.fill_buf()?;
             let bytes = chunk.len();
-            deliver(chunk)?;
-            plaintext.consume(bytes);
+            plaintext.put(chunk)?;
+            reader.consume(bytes);
             left -= bytes;
         }
         if state.peer_has_closed() {

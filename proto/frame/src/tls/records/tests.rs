@@ -56,14 +56,72 @@ fn record(kind: u8, content: &[u8], padding: usize) -> Vec<u8> {
     [&header[..], &body[..], &tag[..]].concat()
 }
 
+/// Collects plaintext, and has room for the first `room.len()` bytes.
+#[derive(Default)]
+struct Collected {
+    room: Vec<u8>,
+    bytes: Vec<u8>,
+    copied_bytes: usize,
+}
+
+impl Plaintext for Collected {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), ReceiveError> {
+        self.bytes.extend_from_slice(bytes);
+        self.copied_bytes += bytes.len();
+        Ok(())
+    }
+
+    fn room(&mut self, bytes: usize) -> Option<&mut [u8]> {
+        self.room.get_mut(self.bytes.len()..)?.get_mut(..bytes)
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        let at = self.bytes.len();
+        self.bytes.extend_from_slice(&self.room[at..at + bytes]);
+    }
+}
+
 /// Returns the length of the whole records, and their plaintext.
 fn open(mut opener: Opener, mut records: Vec<u8>) -> Result<(usize, Vec<u8>), ReceiveError> {
-    let mut plaintext = Vec::new();
-    let used = opener.open(&mut records, &mut |bytes: &[u8]| {
-        plaintext.extend_from_slice(bytes);
-        Ok(())
-    })?;
-    Ok((used, plaintext))
+    let mut plaintext = Collected::default();
+    let used = opener.open(&mut records, &mut plaintext)?;
+    Ok((used, plaintext.bytes))
+}
+
+#[test]
+fn only_the_last_record_of_a_payload_is_copied_even_across_a_key_update() {
+    let (mut sealer, mut opener) = pair(RECORDS_PER_KEY - 2);
+    let data: Vec<u8> = (0..4 * MAX_PLAIN_BYTES).map(|i| (i % 251) as u8).collect();
+    let mut frames = Outgoing::default();
+    let mut records = Vec::new();
+    frames.push(Encoded {
+        head: Bytes::from(data.clone()),
+        payload: Bytes::new(),
+    });
+    sealer.seal(&mut frames, usize::MAX, &mut records).unwrap();
+    let mut plaintext = Collected {
+        room: vec![0xee; data.len()],
+        ..Collected::default()
+    };
+    opener.open(&mut records, &mut plaintext).unwrap();
+    assert_eq!(plaintext.bytes, data);
+    assert_eq!(plaintext.copied_bytes, MAX_PLAIN_BYTES);
+}
+
+#[test]
+fn a_forged_record_adds_nothing_to_a_payload() {
+    let mut forged = record(DATA, &[1; 100], 0);
+    forged[HEADER_BYTES] ^= 1;
+    let mut plaintext = Collected {
+        room: vec![0; 1000],
+        ..Collected::default()
+    };
+    let result = pair(0).1.open(&mut forged, &mut plaintext);
+    assert!(matches!(
+        result,
+        Err(ReceiveError::Tls(Error::DecryptError))
+    ));
+    assert!(plaintext.bytes.is_empty());
 }
 
 #[test]
