@@ -7,6 +7,7 @@ kind: Service
 metadata:
   {{- include "md99.metadata" (list . "metrics") | nindent 2 }}
     app.kubernetes.io/component: storage
+    md99.io/metrics: {{ quote .Release.Name }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -23,10 +24,9 @@ metadata:
   {{- include "md99.metadata" (list . "storage") | nindent 2 }}
   {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
+  {{- /* Argo CD overwrites the Service's label app.kubernetes.io/instance with the name of its application. */}}
   selector:
-    matchLabels:
-      {{- include "md99.selector" . | nindent 6 }}
-      app.kubernetes.io/component: storage
+    matchLabels: {md99.io/metrics: {{ quote .Release.Name }}}
   endpoints:
     {{- range list "node" "gateway" }}
     - port: {{ . }}
