@@ -5,6 +5,7 @@ SCENARIOS=(
     'advice_names_kubectl,all_addresses_change,lost_node_needs_one_replacement,observer_notices_forced_stops'
     'new_pool_path_is_on_the_host,reinstallation_takes_the_cluster_back'
     'default_pool_stops_short_of_eviction,state_of_another_cluster_is_left_alone'
+    'taints_stop_no_member,failed_upgrade_is_explained_and_rolled_back'
     two_nodes_need_a_witness_for_a_drain
     zone_labels_spread_replicas
     subchart_uses_the_storage_network
@@ -67,6 +68,47 @@ every_node_is_replaced() {
     settles
     keeps_writing
     status_has '([.members[].name] | sort) == ([.gateways[].name] | sort)' || die 'a gateway is left'
+}
+
+has_no_scheduled_manager() { ! in_md99 get pods --selector md99.io/role=manager -o json | jq -e 'any(.items[]; .spec.nodeName)'; }
+
+# Kubernetes deletes the pods that do not tolerate the taint, such as the manager pod, without asking their budgets.
+taint_all() {
+    kubectl taint nodes --all example.com/retired=true:NoExecute
+    await has_no_scheduled_manager
+    all_run || die 'the taint has stopped a member'
+    in_md99 delete pod --selector md99.io/member=n1
+    settles
+    kubectl taint nodes --all example.com/retired-
+}
+
+taints_stop_no_member() {
+    three_members
+    one_at_a_time taint_all
+}
+
+lacks_an_image() { member_pods 'any(.status.containerStatuses[]?.state.waiting.reason == "ErrImageNeverPull")' >/dev/null; }
+has_no_ready_manager() { [ -z "$(in_md99 get deployment md99-storage -o 'jsonpath={.status.readyReplicas}')" ]; }
+has_held_stop() { kubectl get events --field-selector reason=Md99StopHeld | grep "$1"; }
+
+# Kubernetes evicts no pod that two budgets select.
+upgrade_to_a_missing_image() {
+    in_md99 create poddisruptionbudget other --selector md99.io/role=storage --min-available 1
+    expect_tag missing
+    deploy --set image.tag=missing,image.pullPolicy=Never
+    await has_held_stop 'more than one PodDisruptionBudget'
+    in_md99 delete poddisruptionbudget other
+    await lacks_an_image
+    await has_no_ready_manager
+    roll_back
+    rollout_ends
+    all_run || die 'the rollback has ended before every member was back'
+}
+
+failed_upgrade_is_explained_and_rolled_back() {
+    three_members
+    rollout_ends
+    one_at_a_time upgrade_to_a_missing_image
 }
 
 advice_names_kubectl() {

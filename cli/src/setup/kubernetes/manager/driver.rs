@@ -167,6 +167,11 @@ impl<'a> Manager<'a> {
                     self.report(node, Severity::Warning, "Md99StorageWaiting", &why)
                         .await;
                 }
+                Action::Evict(pod) => {
+                    let why = format!("Kubernetes has not let pod {} stop: {error}", pod.name);
+                    self.report(&pod.node, Severity::Normal, "Md99StopHeld", &why)
+                        .await;
+                }
                 _ => self.warn(&error.to_string()),
             }
         }

@@ -83,17 +83,22 @@ async fn report_readiness(
 }
 
 /// The pod turns ready at the end of a rollout, so `helm --wait` waits for the members. Until then,
-/// the Deployment also stops none of its older pods, which may be members of 0.5.0.
+/// the Deployment also stops none of its older pods, which may be members of 0.5.0. An older manager
+/// pod turns unready too, because a rollback makes it the Deployment's current pod again.
 async fn update_ready_file(api: &Kubernetes, manager: &Manager<'_>, file: &Path) -> Outcome {
+    let chart = requests::chart(api).await?;
     // `kubectl exec` prefers a ready pod, and commands need the host's identity.
-    if requests::chart(api).await?.is_legacy() || !manager.is_on_member_host().await? {
+    if chart.is_legacy() || !manager.is_on_member_host().await? {
         return layout::remove(file);
     }
-    if !file.exists() {
-        let memory = requests::lease(api).await?.memory;
-        if plan::is_rolled_out(&requests::survey(api).await?, &memory) {
-            layout::write(file, "")?;
-        }
+    if proto_base::file::read_text(file).is_ok_and(|ended| ended == chart.rollout()) {
+        return Ok(());
+    }
+    layout::remove(file)?;
+    let memory = requests::lease(api).await?.memory;
+    let survey = requests::survey(api).await?;
+    if plan::is_rolled_out(&survey, &memory) {
+        layout::write(file, &survey.chart.rollout())?;
     }
     Ok(())
 }

@@ -255,6 +255,11 @@ impl Chart {
         short_hash(&json!([self.template(role), restarted, worker.zone()]).to_string())
     }
 
+    /// Changes whenever a rollout begins.
+    pub fn rollout(&self) -> String {
+        short_hash(&self.manager_template().to_string())
+    }
+
     /// The labels that all pods of the release share.
     pub fn release_labels(&self) -> BTreeMap<&str, &str> {
         let labels = self.deployment["spec"]["selector"]["matchLabels"]
@@ -340,6 +345,11 @@ impl Chart {
                 );
             }
         }
+        // Such a taint deletes pods without asking their budgets, on any number of nodes at once.
+        push(
+            &mut spec["tolerations"],
+            json!({"operator": "Exists", "effect": "NoExecute"}),
+        );
         let mounted = host_paths(&spec);
         for (index, dir) in directories
             .iter()

@@ -393,6 +393,34 @@ fn cordoned_member_is_updated_once_no_drain_has_taken_it_and_runs_again() {
 }
 
 #[test]
+fn taint_that_deletes_pods_spares_members_and_keeps_new_members_away() {
+    let mut world = World::new();
+    world.add_worker(4);
+    for worker in &mut world.survey.workers {
+        worker
+            .taints
+            .push(json!({"key": "any", "value": "value", "effect": "NoExecute"}));
+    }
+    world.start_pods();
+    assert_eq!(world.survey.pods.len(), 3);
+    for (worker, pod) in world.survey.workers.iter().zip(&world.survey.pods) {
+        assert_eq!(worker.untolerated(&pod.tolerations).next(), None);
+    }
+}
+
+#[test]
+fn pods_that_a_shutdown_has_ended_are_replaced_without_a_quorum() {
+    let mut world = World::new();
+    world.storage = None;
+    for node in 1..=3 {
+        world.pod(node).phase = Phase::Ended;
+    }
+    world.settle();
+    world.start_pods();
+    assert_eq!([1, 2, 3].map(|node| world.pod(node).phase), [READY; 3]);
+}
+
+#[test]
 fn new_zone_label_restarts_only_its_member() {
     let mut world = World::new();
     world.worker(3).labels = json!({"topology.kubernetes.io/zone": "b"});
