@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -29,6 +29,9 @@ const OLD_LOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// If comparing the packs of two locations takes longer, it is left to the verification that follows
 /// a move.
 const PACKS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// In a storage pod, the directories that outlive the container, in the form of `PATH`.
+const HOST_DIRECTORIES: &str = "MD99_HOST_DIRECTORIES";
 
 /// What a gateway expects at the location of a repository that it is given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,6 +227,8 @@ pub(crate) enum AddError {
     Refused(Refused),
     #[error("the repository has another key than before")]
     OtherKey,
+    #[error("{0} is inside the pod's container, so its backups would be lost with the pod")]
+    InContainer(Location),
     #[error(transparent)]
     Repository(#[from] Error),
 
@@ -253,12 +258,14 @@ impl AddError {
 
 impl From<AddError> for Reason {
     fn from(error: AddError) -> Self {
+        const USE_S3: &str = "use an S3 repository, which every storage pod can reach";
         let reason = Self::new(ReasonCode::Other, error.to_string());
         match error {
             AddError::Timeout(_) => reason.with_next("check the endpoint and the network"),
             AddError::OtherKey => reason.with_next("remove it, and add it again"),
+            AddError::InContainer(_) => reason.with_next(USE_S3),
             AddError::NotWritable { .. } if Supervisor::current() != Supervisor::Systemd => {
-                reason.with_next("use an S3 repository, which every storage pod can reach")
+                reason.with_next(USE_S3)
             }
             AddError::NotWritable { location, .. } => reason.with_next(format!(
                 "let the gateway's user write to {location}; the packaged unit also needs \
@@ -299,6 +306,13 @@ pub(crate) async fn add_repository(
     };
     allowed.map_err(AddError::Refused)?;
     let (location, key) = settings.parse()?;
+    if let Location::Directory(dir) = location.clone()
+        && spawn_blocking(move || is_in_container(&dir))
+            .await
+            .map_err(Error::transient)?
+    {
+        return Err(AddError::InContainer(location));
+    }
     let known = view.backups.repositories.get(name);
     let has_other_key =
         known.is_some_and(|known| known.key_id != Repository::id_of_key(key.as_ref()));
@@ -334,6 +348,18 @@ pub(crate) async fn add_repository(
     spawn_blocking(write).await.map_err(Error::transient)??;
     host.repository_asked.send_replace(());
     Ok(key_id)
+}
+
+/// Whether `dir` would be deleted with a storage pod. It need not exist, and contains no `..`. Blocks.
+fn is_in_container(dir: &Path) -> bool {
+    let Some(on_host) = std::env::var_os(HOST_DIRECTORIES) else {
+        return false;
+    };
+    let existing = dir.ancestors().find_map(|part| part.canonicalize().ok());
+    let existing = existing.unwrap_or_default();
+    !std::env::split_paths(&on_host)
+        .filter_map(|host_dir| host_dir.canonicalize().ok())
+        .any(|host_dir| existing.starts_with(host_dir))
 }
 
 /// Returns `new` if it is the repository that the cluster knows as `name`.
