@@ -162,6 +162,8 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
                     })
             })
     });
+    let zones = view.membership.zones_of(&view.members, &view.healing.zones);
+    let zone = zones.get(&found.id);
     if args.json {
         let mut value = status::as_json(&status)["members"]
             .as_array()
@@ -173,6 +175,7 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
             })
             .unwrap_or(Value::Null);
         value["stale"] = json!(status.stale);
+        value["zone"] = json!(zone);
         value["pools"] = json!(pools);
         let replicas = replicas.map(|(volume, index, mirror, replica, in_sync)| {
             json!({"volume": volume.name, "mirror": index, "mirror_id": mirror.id, "size": mirror.size,
@@ -186,6 +189,9 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     render::line(status::member_table(&status, |member| {
         member.id == found.id
     }));
+    if let Some(zone) = zone {
+        render::line(format!("\nzone: {zone}"));
+    }
     let rows = pools.iter().map(|pool| {
         [
             pool.name.clone(),
