@@ -475,6 +475,13 @@ fn members_take_their_zones_and_find_each_other_after_all_addresses_change() {
         let status: Value = serde_json::from_str(&status).ok()?;
         (status["healing"]["zones"]["b"] == "zone-b").then_some(())
     });
+    says(
+        &kubernetes.exec("a", &["show-node", "b"]),
+        &["zone: zone-b"],
+    );
+    let node = kubernetes.exec("a", &["show-node", "b", "--json"]);
+    let node: Value = serde_json::from_str(&node).unwrap();
+    assert_eq!(node["zone"], "zone-b");
 
     kubernetes.delete_pod("c");
     let status = wait_for("advice about the stopped member", || {
@@ -495,4 +502,85 @@ fn members_take_their_zones_and_find_each_other_after_all_addresses_change() {
         kubernetes.setting("d", "state/node.toml", "control_listen"),
         address
     );
+}
+
+#[test]
+fn state_from_before_a_rejoin_starts_nothing_until_it_is_emptied() {
+    let mut kubernetes = Kubernetes::new();
+    for (node, host) in NODES.into_iter().zip(1..) {
+        kubernetes.start(node, host);
+    }
+    kubernetes.wait_ready();
+    kubernetes.exec("a", &["create-volume", "tank", "--size", "16M"]);
+    let disk = kubernetes.home.home("c");
+    let unmounted = kubernetes.home.home("unmounted");
+
+    // The host boots once without the disk that has its state and its pool.
+    kubernetes.delete_pod("c");
+    std::fs::rename(&disk, &unmounted).unwrap();
+    kubernetes.start("c", 3);
+    kubernetes.wait_ready();
+    wait_for("the Secret to record the rejoin", || {
+        let secret = kubernetes.object(&format!("{SECRETS}/storage-cluster"));
+        let members = STANDARD.decode(secret["data"]["members"].as_str()?).ok()?;
+        String::from_utf8_lossy(&members)
+            .contains("adopted_at")
+            .then_some(())
+    });
+    kubernetes.delete_pod("c");
+    std::fs::remove_dir_all(&disk).unwrap();
+    std::fs::rename(&unmounted, &disk).unwrap();
+
+    kubernetes.start("c", 3);
+    kubernetes.wait_probe("c", "storage.stateDir is outdated");
+    std::fs::remove_dir_all(kubernetes.file("c", "state")).unwrap();
+    kubernetes.wait_ready();
+}
+
+#[test]
+fn repository_is_refused_outside_the_hosts_directories() {
+    let mut kubernetes = Kubernetes::new();
+    for node in ["b", "c"] {
+        let labels = json!({"md99.io/storage": "false"});
+        kubernetes.apply_node(node, &json!({"metadata": {"labels": labels}}));
+    }
+    kubernetes.start("a", 1);
+    kubernetes.wait_probe("a", "200 OK");
+    let container = kubernetes.file("a", "container");
+    std::fs::create_dir(&container).unwrap();
+    std::os::unix::fs::symlink(&container, kubernetes.file("a", "state/link")).unwrap();
+    let add = |dir: &str| {
+        let dir = kubernetes.file("a", dir);
+        kubernetes.try_exec("a", &["add-repository", "nas", dir.to_str().unwrap()])
+    };
+    for dir in ["container/backups", "state/link/backups"] {
+        says(&stderr(&add(dir)), &["inside the pod's container", "S3"]);
+    }
+    assert_eq!(std::fs::read_dir(&container).unwrap().count(), 0);
+    let added = add("state/backups");
+    assert!(added.status.success(), "{}", stderr(&added));
+}
+
+/// The founder's identity lists no other member, and the others have a quorum without it.
+#[test]
+fn founder_finds_the_members_that_moved_before_it_did() {
+    let mut kubernetes = Kubernetes::new();
+    for (node, host) in NODES.into_iter().zip(1..) {
+        kubernetes.start(node, host);
+    }
+    kubernetes.wait_ready();
+    let mut nodes = NODES;
+    nodes.sort_by_key(|node| {
+        kubernetes
+            .setting(node, "state/node.toml", "id")
+            .as_integer()
+    });
+    let [founder, second, third] = nodes;
+    kubernetes.delete_pods();
+    kubernetes.start(second, 12);
+    kubernetes.start(third, 13);
+    kubernetes.wait_probe(second, "200 OK");
+    kubernetes.wait_probe(third, "200 OK");
+    kubernetes.start(founder, 11);
+    kubernetes.wait_ready();
 }

@@ -76,14 +76,6 @@ impl Daemons {
         }
     }
 
-    /// Asks a daemon to exit, after which it is started again.
-    pub fn restart(&self, verb: &str) {
-        let daemon = self.all.iter().find(|daemon| daemon.verb == verb);
-        if let Some(child) = daemon.and_then(|daemon| daemon.child.as_ref()) {
-            terminate(child);
-        }
-    }
-
     /// Stops the daemons in reverse order, so that the gateway closes its volumes while the node
     /// still serves.
     pub async fn stop(self) {

@@ -22,6 +22,8 @@ pub struct Stored {
     pub cluster: String,
     pub id: NodeId,
     pub name: String,
+    /// The revision at which this state joined.
+    pub since: u64,
     pub is_removed: bool,
 }
 
@@ -40,6 +42,9 @@ pub struct Peer {
     pub id: NodeId,
     pub name: String,
     pub address: String,
+    /// The revision at which a host without state last took this node's place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_at: Option<u64>,
 }
 
 /// The shared Secret.
@@ -165,14 +170,20 @@ fn mismatch(name: &str, stored: &Stored, around: &Surroundings) -> Option<String
             stored.cluster
         ));
     }
-    let successor = record?
-        .peers
-        .iter()
-        .find(|peer| peer.name == name && peer.id > stored.id)?;
-    Some(format!(
-        "storage.stateDir holds member {}, but {name} has since joined as member {}; {remedy}",
-        stored.id, successor.id
-    ))
+    let current = record?.peers.iter().find(|peer| peer.name == name)?;
+    if current.id > stored.id {
+        return Some(format!(
+            "storage.stateDir holds member {}, but {name} has since joined as member {}; {remedy}",
+            stored.id, current.id
+        ));
+    }
+    let is_replaced = current.id == stored.id && current.adopted_at > Some(stored.since);
+    is_replaced.then(|| {
+        format!(
+            "storage.stateDir is outdated, because {name} has since rejoined without it; empty it on this node and \
+             keep the pools, and the node rejoins and resyncs"
+        )
+    })
 }
 
 #[cfg(test)]
@@ -212,6 +223,7 @@ mod tests {
             cluster: "own".into(),
             id: NodeId(1),
             name: "a".into(),
+            since: 10,
             is_removed: false,
         }
     }
@@ -282,6 +294,7 @@ mod tests {
             id: NodeId(id),
             name: name.into(),
             address: format!("{name}:7400"),
+            adopted_at: None,
         };
         let record = Record {
             token: Some(token),
@@ -307,19 +320,23 @@ mod tests {
     }
 
     #[test]
-    fn member_runs_only_with_the_recorded_cluster_and_id() {
-        let record = |cluster: &str, id| Record {
+    fn member_runs_only_with_the_recorded_cluster_id_and_state() {
+        let record = |cluster: &str, id, adopted_at| Record {
             cluster: Some(cluster.into()),
             peers: vec![Peer {
                 id: NodeId(id),
                 name: "a".into(),
                 address: String::new(),
+                adopted_at,
             }],
             ..Record::default()
         };
-        assert!(runs("a", Some(&record("own", 1)), &[]));
-        assert!(!runs("a", Some(&record("other", 1)), &[]));
-        assert!(!runs("a", Some(&record("own", 4)), &[]));
+        assert!(runs("a", Some(&record("own", 1, None)), &[]));
+        assert!(!runs("a", Some(&record("other", 1, None)), &[]));
+        assert!(!runs("a", Some(&record("own", 4, None)), &[]));
+        let since = stored().since;
+        assert!(runs("a", Some(&record("own", 1, Some(since))), &[]));
+        assert!(!runs("a", Some(&record("own", 1, Some(since + 1))), &[]));
     }
 
     #[test]

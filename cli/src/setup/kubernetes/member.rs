@@ -1,12 +1,13 @@
 //! Gives the pod's host its identities and configuration files. Every step can be repeated.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use node_daemon::daemon::identity;
+use node_daemon::daemon::{hints, identity};
 use node_store::data::pool::ownership;
 use proto_base::id::NodeId;
-use proto_cluster::cluster::{IqnPrefix, Member, Principal};
+use proto_cluster::cluster::{IqnPrefix, Principal, Role};
 use proto_tls::tls::{Authority, CredentialDir, Token, identity_in, unix_ms};
 use toml::{Table, Value};
 
@@ -38,10 +39,13 @@ impl Pod {
 
     pub(super) fn state(&self) -> Outcome<State> {
         let file = self.file_name();
-        let has_files =
-            self.config_file().exists() && identity_in(self.layout.tls(file))?.is_some();
+        let certified = if self.config_file().exists() {
+            identity_in(self.layout.tls(file))?
+        } else {
+            None
+        };
         let found = identity::read(&self.layout.state(file)).map_err(failure)?;
-        let Some(found) = found.filter(|found| found.removed || has_files) else {
+        let Some(found) = found.filter(|found| found.removed || certified.is_some()) else {
             return Ok(State::Empty);
         };
         let own = found
@@ -53,27 +57,23 @@ impl Pod {
             cluster: found.definition.id.to_string(),
             id: found.member,
             name: own.map(|own| own.name.clone()).unwrap_or_default(),
+            since: certified.map_or(0, |identity| identity.since),
             is_removed: found.removed,
         }))
     }
 
-    /// Returns true if a peer's address has changed. The node reads them when it starts.
-    pub(super) fn readdress_peers(
-        &self,
-        address_of: &dyn Fn(&Member) -> Option<String>,
-    ) -> Outcome<bool> {
-        identity::readdress_peers(&self.layout.state(self.file_name()), address_of).map_err(failure)
-    }
-
-    /// Takes the peers' addresses from their nodes. A member's identity lists every member that
-    /// joined before it, and those learn its address from its messages.
-    pub(super) fn find_peers(&self, workers: &[Worker]) -> Outcome<bool> {
-        self.readdress_peers(&|peer| {
-            let worker = workers
-                .iter()
-                .find(|worker| worker.name(peer.role) == peer.name)?;
-            Some(worker.address(peer.role)?.to_string())
-        })
+    /// Passes the addresses that the nodes' annotations name on to the member.
+    pub(super) fn find_peers(&self, workers: &[Worker]) -> Outcome {
+        let mut addresses = BTreeMap::new();
+        for worker in workers {
+            for role in [Role::Node, Role::Witness] {
+                if let Some(address) = worker.address(role) {
+                    addresses.insert(worker.name(role), address.to_string());
+                }
+            }
+        }
+        let dir = self.layout.state(self.file_name());
+        hints::store(&dir, &addresses).map_err(|error| Failure::path(&dir, "cannot write", error))
     }
 
     fn host_args(&self) -> HostArgs {

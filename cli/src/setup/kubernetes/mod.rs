@@ -360,7 +360,13 @@ impl Pod {
                         );
                     }
                     let is_coordinator = self.observe(&status);
-                    let current = Some((is_coordinator, status.view.members.clone()));
+                    // The status may have come through another member.
+                    if !self.is_heard(&status) {
+                        self.look_for_peers().await;
+                    }
+                    let view = &status.view;
+                    let enrolments = view.membership.enrolments.clone();
+                    let current = Some((is_coordinator, view.members.clone(), enrolments));
                     if rounds_left == 0 || current != published {
                         match Box::pin(self.publish(&cluster, &status, is_coordinator)).await {
                             Ok(()) => {
@@ -386,21 +392,21 @@ impl Pod {
         }
     }
 
-    /// Restarts a node that has no leader, if its peers have announced other addresses.
     async fn look_for_peers(&self) {
-        match self
-            .kubernetes
-            .workers()
-            .await
-            .and_then(|workers| self.find_peers(&workers))
-        {
-            Ok(true) => {
-                tracing::info!("other members have new addresses; restarting the node");
-                self.daemons.borrow().restart("node");
-            }
-            Ok(false) => {}
-            Err(failure) => tracing::warn!(%failure, "cannot look up the members' addresses"),
+        let workers = self.kubernetes.workers().await;
+        if let Err(failure) = workers.and_then(|workers| self.find_peers(&workers)) {
+            tracing::warn!(%failure, "cannot look up the members' addresses");
         }
+    }
+
+    /// Whether the leader hears the pod's member.
+    fn is_heard(&self, status: &ClusterStatus) -> bool {
+        let own = status
+            .view
+            .members
+            .iter()
+            .find(|member| member.name == self.name);
+        own.is_some_and(|own| status.members.iter().any(|it| it.id == own.id && it.up))
     }
 
     /// Updates the readiness. Returns true if this pod is the coordinator, which alone changes the
@@ -412,12 +418,7 @@ impl Pod {
             .borrow()
             .stopped()
             .map(|verb| format!("the {verb} is not running"));
-        let own = status
-            .view
-            .members
-            .iter()
-            .find(|member| member.name == self.name);
-        if own.is_some_and(|own| status.members.iter().any(|it| it.id == own.id && it.up)) {
+        if self.is_heard(status) {
             self.was_heard.set(true);
         }
         let mut obstacle = stopped.or_else(|| readiness::obstacle(status, &self.name, was_ready));

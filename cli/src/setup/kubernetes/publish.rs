@@ -62,11 +62,16 @@ impl Pod {
                 .members
                 .iter()
                 .filter(|member| member.role == Role::Node);
+            let enrolments = &status.view.membership.enrolments;
             let peers: Vec<Peer> = nodes
                 .map(|node| Peer {
                     id: node.id,
                     name: node.name.clone(),
                     address: node.control_addr.clone(),
+                    adopted_at: enrolments
+                        .iter()
+                        .find(|enrolment| enrolment.id == node.id)
+                        .and_then(|enrolment| enrolment.adopted_at),
                 })
                 .collect();
             self.publish_members(cluster, status, &peers, TokenRole::Node)
@@ -77,7 +82,6 @@ impl Pod {
             }
             self.publish_api(cluster, &peers).await?;
         }
-        self.readdress_peers(&|peer| Some(status.view.member(peer.id)?.control_addr.clone()))?;
         self.remember_members(
             status
                 .view

@@ -102,7 +102,7 @@ impl Pod {
         // A member must be able to start on a full disk.
         if let Err(failure) = self
             .find_peers(&around.workers)
-            .and_then(|_| self.record_check())
+            .and_then(|()| self.record_check())
         {
             tracing::warn!(%failure, "cannot update the state directory");
         }

@@ -155,6 +155,11 @@ impl ControlHandle {
         self.events.send(Event::Messages(messages)).await.is_ok()
     }
 
+    /// Adds an address at which to look for a peer whose known addresses fail.
+    pub(crate) fn suggest_address(&self, peer: NodeId, address: &str) {
+        self.transport.update([(peer.0, address)], false);
+    }
+
     /// Records the software that a member reported. Call it before passing on that member's
     /// messages.
     pub async fn peer_software(&self, from: u64, software: Software) {

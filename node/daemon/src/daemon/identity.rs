@@ -15,7 +15,7 @@ use node_metadata::{Answer, Command, Metadata, Proposal};
 use node_raft::core::Persist;
 use node_raft::log_store::{LogStore, RedbStore};
 use proto_base::id::NodeId;
-use proto_cluster::cluster::{ClusterDefinition, Member, RequestId};
+use proto_cluster::cluster::{ClusterDefinition, RequestId};
 use proto_cluster::level::FeatureLevel;
 use raft::prelude::{HardState, Snapshot};
 use rustix::fs::{FlockOperation, flock};
@@ -155,34 +155,6 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, DaemonError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(DaemonError::Dir { path, source }),
     }
-}
-
-/// Sets the control addresses at which the member looks for its peers from its next start. Returns
-/// true if an address has changed.
-///
-/// # Errors
-/// The identity file is damaged, or cannot be written.
-#[doc(hidden)]
-pub fn readdress_peers(
-    dir: &Path,
-    address_of: &dyn Fn(&Member) -> Option<String>,
-) -> Result<bool, DaemonError> {
-    let Some(before) = read(dir)? else {
-        return Ok(false);
-    };
-    let mut after = before.clone();
-    for peer in &mut after.definition.members {
-        if peer.id != before.member
-            && let Some(address) = address_of(peer)
-        {
-            peer.control_addr = address;
-        }
-    }
-    if after == before {
-        return Ok(false);
-    }
-    after.store(dir)?;
-    Ok(true)
 }
 
 /// The directory's identity, which must be this member's in the `wanted` cluster, and must not have

@@ -6,6 +6,7 @@
 //!
 //! - [`config`]: the configuration file;
 //! - [`identity`]: the member's directory and its owner;
+//! - `hints`: further addresses of its peers;
 //! - `server`: serves the gRPC services behind TLS and authorisation;
 //! - `credentials`: keeps the member's certificate and keys current;
 //! - [`agent`]: a storage node's own requests, such as reporting pools and creating replicas;
@@ -18,6 +19,8 @@ mod credentials;
 pub(crate) mod duplicates;
 mod error;
 mod extender;
+#[doc(hidden)]
+pub mod hints;
 pub mod identity;
 mod media;
 mod server;
@@ -255,7 +258,8 @@ async fn run_locked(
         }
     };
     let upkeep = credentials::keep(&services, &handle, config.role);
-    tokio::pin!(work, upkeep);
+    let search = hints::follow(&config.dir, &definition, &handle);
+    tokio::pin!(work, upkeep, search);
     let mut is_working = true;
     let mut shown = handle.shown();
     let mut is_fixed = !identity.voters_from_log;
@@ -274,6 +278,7 @@ async fn run_locked(
             }
             ended = &mut server.0 => return served(ended),
             error = &mut upkeep => return Err(error.into()),
+            never = &mut search => match never {},
             ended = &mut task => return stopped(&config, identity, joined(ended)),
             // If this member loses its log from now on, it must not assume the voters of its
             // definition.
