@@ -24,6 +24,8 @@ pub struct KernelSession {
     pub id: u32,
     /// The portal it logs in to.
     pub portal: Option<SocketAddr>,
+    /// The other end of its connection.
+    peer: Option<SocketAddr>,
     dir: PathBuf,
 }
 
@@ -45,6 +47,11 @@ impl KernelSession {
         attribute(&self.dir, "state") == "LOGGED_IN"
     }
 
+    /// Whether the session's portal has sent it on to another gateway.
+    pub fn is_redirected(&self) -> bool {
+        self.peer.is_some_and(|peer| Some(peer) != self.portal)
+    }
+
     fn all_in(class: &Path, iqn: &str) -> Vec<Self> {
         let sessions = children(&class.join("iscsi_session"))
             .filter(|dir| attribute(dir, "targetname") == iqn);
@@ -52,13 +59,16 @@ impl KernelSession {
             .filter_map(|dir| {
                 let id = name(&dir).strip_prefix("session")?.parse().ok()?;
                 let connection = class.join(format!("iscsi_connection/connection{id}:0"));
-                let address = attribute(&connection, "persistent_address").parse().ok();
-                let port = attribute(&connection, "persistent_port").parse().ok();
+                let endpoint = |address: &str, port: &str| {
+                    Some(SocketAddr::new(
+                        attribute(&connection, address).parse().ok()?,
+                        attribute(&connection, port).parse().ok()?,
+                    ))
+                };
                 Some(Self {
                     id,
-                    portal: address
-                        .zip(port)
-                        .map(|(ip, port)| SocketAddr::new(ip, port)),
+                    portal: endpoint("persistent_address", "persistent_port"),
+                    peer: endpoint("address", "port"),
                     dir,
                 })
             })
@@ -474,6 +484,19 @@ mod tests {
                 .disk()
                 .is_none()
         );
+    }
+
+    #[test]
+    fn session_is_redirected_if_its_peer_is_not_its_portal() {
+        let class = sysfs(&[]);
+        let connection = class.path().join("iscsi_connection/connection7:0");
+        fs::write(connection.join("port"), "3260\n").unwrap();
+        let is_redirected = |peer: &str| {
+            fs::write(connection.join("address"), peer).unwrap();
+            KernelSession::all_in(class.path(), "iqn.x:tank")[0].is_redirected()
+        };
+        let peers = ["fd00:0000:0000:0000:0000:0000:0000:0008", "fd00::9", ""];
+        assert_eq!(peers.map(is_redirected), [false, true, false]);
     }
 
     #[test]

@@ -40,6 +40,14 @@ has_paths() {
     [ "$(cat /sys/class/{iscsi_session,nvme}/*/state 2>/dev/null | grep -cxE 'LOGGED_IN|live')" = "$1" ]
 }
 
+# has_only_paths_to ADDRESS...: all of them are live.
+has_only_paths_to() {
+    local addresses
+    addresses=$(cat /sys/class/iscsi_connection/*/persistent_address /sys/class/nvme/*/address 2>/dev/null |
+        sed 's/^traddr=\([^,]*\).*/\1/' | sort) || true
+    [ "$addresses" = "$(printf '%s\n' "$@" | sort)" ] && has_paths $#
+}
+
 # has_grown PATH MIB
 has_grown() { [ "$(df -m --output=size "$1" | tail -n 1)" -ge "$2" ] || fail "$(df -m "$1")"; }
 

@@ -49,9 +49,11 @@ impl Node {
 
     async fn check_paths(&self, volume: &str) -> Answer {
         for transport in transport::connected(&self.host, volume) {
-            // A gateway ends its sessions when it gives up a volume, so live paths are current.
+            // A gateway ends its sessions when it gives up a volume, so live paths are current
+            // unless it has redirected them.
             let paths = transport.paths();
-            let is_complete = paths.all == MAX_GATEWAYS && paths.live == paths.all;
+            let is_complete =
+                paths.all == MAX_GATEWAYS && paths.live == paths.all && !transport.is_redirected();
             if !is_complete && transport.can_follow() && is_staged(&*transport)? {
                 self.follow(volume, &*transport).await?;
             }

@@ -105,6 +105,10 @@ impl Transport for Iscsi {
         sessions.iter().filter_map(|it| it.portal).collect()
     }
 
+    fn is_redirected(&self) -> bool {
+        self.0.sessions().iter().any(KernelSession::is_redirected)
+    }
+
     /// A plain disk belongs to its session.
     fn can_follow(&self) -> bool {
         self.0.map().is_some()

@@ -76,6 +76,11 @@ pub trait Transport {
     /// The portals of all paths, including those that have lost their connection.
     fn portals(&self) -> Vec<SocketAddr>;
 
+    /// Whether a former gateway has sent a path on to a current one. Only iSCSI has redirects.
+    fn is_redirected(&self) -> bool {
+        false
+    }
+
     /// Whether the device can gain and lose paths while it is in use.
     fn can_follow(&self) -> bool;
 
