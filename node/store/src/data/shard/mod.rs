@@ -1,8 +1,9 @@
 //! One data thread, which drives the replica cores of its volumes.
 //!
-//! The thread works in batches. It passes the requests from one socket read, or the completed disk
-//! operations, to the cores, and executes their outputs. It then submits the new disk operations
-//! with one system call, and sends each connection's replies with one more.
+//! The thread works in batches. It passes the requests from all sockets that are ready, or the
+//! completed disk operations, to the cores, and executes their outputs. It then submits the new
+//! disk operations of all volumes with one system call, and sends each connection's replies with
+//! one more.
 //!
 //! - `command`: messages from other threads;
 //! - `cell`: one replica and its life cycle;
@@ -117,6 +118,8 @@ struct Thread {
     out: Vec<Output>,
     /// The cores that have had an input in this batch.
     plugged: Vec<Rc<ReplicaCell>>,
+    /// Wakes the task that ends a batch of requests.
+    batch_begun: Rc<Notify>,
     ticks: u32,
 }
 
@@ -137,6 +140,7 @@ pub(super) async fn run(
     };
     let waiter = engine.waiter();
     let background_due = Rc::new(Notify::new());
+    let batch_begun = Rc::new(Notify::new());
     let shard = Shard(Rc::new_cyclic(|me| {
         RefCell::new(Thread {
             me: me.clone(),
@@ -149,6 +153,7 @@ pub(super) async fn run(
             forwarders: Forwarders::default(),
             out: Vec::new(),
             plugged: Vec::new(),
+            batch_begun: batch_begun.clone(),
             ticks: 0,
         })
     }));
@@ -163,6 +168,7 @@ pub(super) async fn run(
             busy_poll::answered();
         }
     });
+    tokio::task::spawn_local(shard.clone().end_batches(batch_begun));
     tokio::task::spawn_local(shard.clone().run_background(background_due));
     tokio::task::spawn_local(busy_poll::run());
     let _ = started.send(Ok(()));
@@ -213,17 +219,29 @@ impl Shard {
             for (header, request) in requests.drain(..) {
                 thread.request(now, conn, via, &header, request);
             }
-            thread.pump();
-            // This comes last, because an inline sync would use up the busy-poll period.
+            thread.batch_begun.notify_one();
             if work > 0 {
                 busy_poll::asked(work as u32);
             }
         });
     }
 
+    /// The runtime queues this task behind the connections that were ready together, so their
+    /// requests form one batch.
+    async fn end_batches(self, begun: Rc<Notify>) {
+        loop {
+            begun.notified().await;
+            self.with(Thread::pump);
+            // An inline sync may have used up the busy-poll period.
+            busy_poll::answered();
+        }
+    }
+
     /// Removes a connection that has ended.
     pub(super) fn lost(&self, conn: &Rc<Conn>) {
         self.with(|thread| {
+            // Its last requests may be in an unfinished batch.
+            thread.pump();
             thread.conns.remove(conn.id);
             thread.end_attaches(conn);
             thread.pump();
@@ -601,6 +619,8 @@ impl Thread {
     }
 
     fn command(&mut self, command: Command) {
+        // In an unfinished batch, a replica's operations in flight do not show whether it is idle.
+        self.pump();
         match command {
             Command::Adopt {
                 wire,

@@ -85,6 +85,8 @@ impl Thread {
         let shard = self.shard();
         tokio::task::spawn_local(async move {
             let turn = cell.budget().turn(Rank::Upkeep).await;
+            // A plugged core would start no fold, and so end the turn at once.
+            shard.with(Thread::pump);
             cell.limit_folds(turn.pace.fold_blocks());
             if let Some(sweeping) = cell.sweeping().as_mut() {
                 sweeping.awaits_turn = false;
