@@ -233,12 +233,18 @@ impl Machine {
              pools={pools} lazy={}",
             u8::from(lazy)
         );
+        // With a thread for each of several CPUs, qemu 7.2 sometimes crashes while the guest boots.
+        let accelerator = if image.cpus > 1 {
+            "tcg,tb-size=128,thread=single"
+        } else {
+            "tcg,tb-size=128"
+        };
         let mut qemu = Command::new("qemu-system-x86_64");
         // No AVX: emulated, it is slower than the code that it replaces.
         // `power_on` in `lib.sh` says why cx16 is off.
         qemu.args([
             "-accel",
-            "tcg,tb-size=128",
+            accelerator,
             "-cpu",
             "Nehalem,+rdrand,+pclmulqdq,-cx16",
         ])
