@@ -386,7 +386,10 @@ fn fourth_node_joins_and_retires(kubernetes: &mut Kubernetes) {
         &json!({"metadata": {"labels": {"md99.io/storage": "false"}}}),
     );
     kubernetes.delete_pod("d");
-    kubernetes.exec("a", &["remove-node", "d"]);
+    says(
+        &kubernetes.exec("a", &["remove-node", "d"]),
+        &["erase storage.stateDir"],
+    );
     kubernetes.exec("a", &["remove-gateway", "d"]);
     wait_addresses(kubernetes, 3);
 }

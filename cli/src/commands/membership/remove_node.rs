@@ -6,6 +6,7 @@ use client_admin::admin::{
     reported_losses,
 };
 use proto_base::id::NodeId;
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::ReplicaInfo;
 use proto_placement::observed::ObservedCluster;
 use serde_json::json;
@@ -60,9 +61,11 @@ pub(super) async fn run(admin: &Admin, args: RemoveArgs) -> Outcome {
             &json!({"removed": name, "id": id, "effects": effects, "damaged_volumes": damaged}),
         );
     } else {
-        render::line(format!(
-            "{name} is removed, and its daemon stops; disable its service on that host"
-        ));
+        let next = match Supervisor::current() {
+            Supervisor::Systemd => "disable its service on that host",
+            Supervisor::Kubernetes { .. } => "erase storage.stateDir on that node",
+        };
+        render::line(format!("{name} is removed, and its daemon stops; {next}"));
         render::line(status::survival_line(&after));
     }
     Ok(())

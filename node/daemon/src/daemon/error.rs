@@ -1,14 +1,26 @@
 //! The errors of a member's daemon.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use node_raft::log_store::LogError;
 use proto_base::id::{ClusterId, NodeId};
+use proto_base::supervisor::Supervisor;
 use proto_tls::tls::CredentialError;
 
 use super::config::ConfigError;
 use crate::control::driver::DriverError;
+
+fn after_removal(dir: &Path) -> String {
+    match Supervisor::current() {
+        Supervisor::Systemd => format!(
+            "stop and disable its service; to use this host again, delete {}, keep the pools, and run \
+             `cluster join`",
+            dir.display()
+        ),
+        Supervisor::Kubernetes { .. } => "`kubectl describe node` says what to do".into(),
+    }
+}
 
 /// Why a member failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -54,10 +66,7 @@ pub enum DaemonError {
     #[error("{path}: {why}")]
     Identity { path: PathBuf, why: String },
     /// The cluster has removed this member.
-    #[error(
-        "this member was removed from cluster {cluster} and cannot return: stop and disable its service; \
-         to use this host again, delete {dir}, keep the pools, and run `cluster join`"
-    )]
+    #[error("this member was removed from cluster {cluster} and cannot return: {}", after_removal(.dir))]
     Removed {
         /// The cluster's name.
         cluster: String,
