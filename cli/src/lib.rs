@@ -136,9 +136,9 @@ enum Command {
     ExportVolume(commands::volume::ExportArgs),
     /// Stop serving a volume, and close it
     UnexportVolume(commands::volume::UnexportArgs),
-    /// Attach a volume to this host as a disk, now and at every boot, and print its path
+    /// Connect a volume to this host as a disk, now and at every boot, and print its path
     ConnectVolume(commands::connect::ConnectArgs),
-    /// Detach a volume from this host, unless its disk is in use
+    /// Disconnect a volume from this host, unless its disk is in use
     DisconnectVolume(commands::connect::DisconnectArgs),
     /// Change a setting of a volume while it is served
     SetVolume(commands::volume::SetArgs),

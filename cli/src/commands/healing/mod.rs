@@ -14,7 +14,7 @@ use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Show or change the settings of automatic rebuilds and scrubs
+    /// Show or change the settings of rebuilds, scrubs and the trash
     SetCluster(settings::SetClusterArgs),
     /// Hold rebuilds during planned work on a node, and say whether it can be stopped safely
     Maintenance(maintenance::MaintenanceArgs),

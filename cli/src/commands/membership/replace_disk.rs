@@ -10,7 +10,7 @@ use crate::render;
 /// Arguments of `replace-disk`.
 #[derive(Debug, Args)]
 pub struct ReplaceArgs {
-    /// The failing or missing disk, by its device (server2/sdc), its pool (server2/disk.3) or its
+    /// The failing or missing disk, by its device (server2/sdc), its pool (server2/disks.3) or its
     /// serial number
     #[arg(value_name = "NODE/DISK")]
     disk: String,
