@@ -65,9 +65,10 @@ spec:
           readinessProbe:
             exec: {command: [cluster, kubernetes-manager-probe, /run/manager/ready]}
             periodSeconds: 10
-            timeoutSeconds: 10
+            # A busy host is slow to start the process.
+            timeoutSeconds: 60
             failureThreshold: 2
-          resources: {requests: {cpu: 10m, memory: 32Mi}}
+          resources: {requests: {cpu: 50m, memory: 32Mi}}
           volumeMounts:
             - {name: state, mountPath: {{ quote $storage.stateDir }}}
             - {name: run, mountPath: /run/md99}

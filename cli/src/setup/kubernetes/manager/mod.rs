@@ -31,6 +31,9 @@ use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
 use crate::setup::layout;
 
+/// Intervals between two checks of an unready pod. Each check lists all pods and nodes.
+const ROLLOUT_INTERVALS: u32 = 3;
+
 /// `cluster kubernetes-manager`.
 #[derive(Debug, Args)]
 pub(crate) struct ManagerArgs {
@@ -78,7 +81,11 @@ async fn report_readiness(
         if let Err(failure) = update_ready_file(api, manager, &args.ready_file).await {
             tracing::warn!(%failure, "cannot check the storage pods");
         }
-        sleep(args.release.interval()).await;
+        let mut pause = args.release.interval();
+        if !args.ready_file.exists() {
+            pause *= ROLLOUT_INTERVALS;
+        }
+        sleep(pause).await;
     }
 }
 
@@ -86,7 +93,7 @@ async fn report_readiness(
 /// the Deployment also stops none of its older pods, which may be members of 0.5.0. An older manager
 /// pod turns unready too, because a rollback makes it the Deployment's current pod again.
 async fn update_ready_file(api: &Kubernetes, manager: &Manager<'_>, file: &Path) -> Outcome {
-    let chart = requests::chart(api).await?;
+    let chart = requests::chart_without_templates(api).await?;
     // `kubectl exec` prefers a ready pod, and commands need the host's identity.
     if chart.is_legacy() || !manager.is_on_member_host().await? {
         return layout::remove(file);

@@ -41,7 +41,7 @@ pub async fn store_lease(api: &Kubernetes, lease: &Lease) -> Outcome<bool> {
     }
 }
 
-pub async fn chart(api: &Kubernetes) -> Outcome<Chart> {
+pub async fn chart_without_templates(api: &Kubernetes) -> Outcome<Chart> {
     let name = &api.deployment;
     let deployment = api.get(Kind::Deployment, name).await?;
     if deployment.is_null() || !deployment["metadata"]["deletionTimestamp"].is_null() {
@@ -49,6 +49,14 @@ pub async fn chart(api: &Kubernetes) -> Outcome<Chart> {
     }
     Ok(Chart {
         deployment,
+        ..Chart::default()
+    })
+}
+
+async fn chart(api: &Kubernetes) -> Outcome<Chart> {
+    let name = &api.deployment;
+    Ok(Chart {
+        deployment: chart_without_templates(api).await?.deployment,
         storage: api.get(Kind::PodTemplate, name).await?,
         witness: api
             .get(Kind::PodTemplate, &format!("{name}-witness"))
