@@ -8,6 +8,7 @@ WORKER_PROGRAMS=(kubelet containerd containerd-shim-runc-v2 ctr runc)
 CNI_PLUGINS=(/usr/lib/cni/{ptp,host-local,loopback})
 SIDECAR_NAMES=(csi-provisioner csi-attacher csi-resizer csi-node-driver-registrar)
 AWAIT_TIMEOUT_S=900
+AWAIT_INTERVAL_S=2
 # The release whose chart and program the tests upgrade, and further tags of the image under test.
 OLD_RELEASE=a50358f
 IMAGE_TAGS=(next later)
@@ -17,7 +18,7 @@ await() {
     local deadline=$((SECONDS + AWAIT_TIMEOUT_S))
     until "$@"; do
         [ $SECONDS -lt $deadline ] || die "timed out after $AWAIT_TIMEOUT_S s: $*"
-        sleep 2
+        sleep $AWAIT_INTERVAL_S
     done
 }
 
