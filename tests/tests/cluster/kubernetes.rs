@@ -536,7 +536,20 @@ fn state_from_before_a_rejoin_starts_nothing_until_it_is_emptied() {
 
     kubernetes.start("c", 3);
     kubernetes.wait_probe("c", "storage.stateDir is outdated");
-    std::fs::remove_dir_all(kubernetes.file("c", "state")).unwrap();
+    std::fs::remove_file(kubernetes.file("c", "state/node.toml")).unwrap();
+    kubernetes.wait_probe("c", "only partly emptied");
+    // In a pod, the directory itself is a mount point.
+    let entries: Vec<PathBuf> = std::fs::read_dir(kubernetes.file("c", "state"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
+    for path in entries {
+        if path.is_dir() {
+            std::fs::remove_dir_all(path).unwrap();
+        } else {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
     kubernetes.wait_ready();
 }
 

@@ -25,7 +25,7 @@ use crate::setup::{enrol, found, layout};
 
 const CLUSTER_NAME: &str = "md99";
 const NODE: &str = "node";
-const GATEWAY: &str = "gateway";
+pub(super) const GATEWAY: &str = "gateway";
 
 impl Pod {
     /// The name of the member's configuration file and directory.

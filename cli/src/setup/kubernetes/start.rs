@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use super::Pod;
 use super::api::{Kind, Severity};
 use super::decision::{self, Start, State, Surroundings};
+use super::member::GATEWAY;
 use super::worker;
 use crate::failure::{Failure, Outcome};
 use crate::setup::layout;
@@ -20,8 +21,9 @@ enum Progress {
 impl Pod {
     /// Waits for as long as the member cannot start. Fails if the pod lacks a mount.
     pub(super) async fn start_member(&self) -> Outcome {
+        let mut is_refused = false;
         loop {
-            match Box::pin(self.set_up()).await {
+            match Box::pin(self.set_up(&mut is_refused)).await {
                 Ok(Progress::Configured) => break,
                 Ok(Progress::Waiting(why)) => self.wait(Severity::Normal, why).await,
                 Err(failure) => self.wait(Severity::Warning, failure.to_string()).await,
@@ -51,8 +53,29 @@ impl Pod {
         })
     }
 
-    async fn set_up(&self) -> Outcome<Progress> {
+    /// A file or directory that an earlier set-up has left.
+    fn remnant(&self) -> Option<PathBuf> {
+        let paths = [self.file_name(), GATEWAY]
+            .into_iter()
+            .flat_map(|name| [self.layout.state(name), self.layout.config(name)]);
+        paths
+            .chain([self.layout.config("cluster"), self.layout.admin()])
+            .find(|path| path.exists())
+    }
+
+    /// `is_refused` holds from a refusal of the stored state until all of that state is gone. The
+    /// operator's `rm` would otherwise delete some of the new files, or the join would reuse old ones.
+    async fn set_up(&self, is_refused: &mut bool) -> Outcome<Progress> {
         let state = self.state()?;
+        if *is_refused && state == State::Empty {
+            if let Some(path) = self.remnant() {
+                return Err(Failure::new(format!(
+                    "storage.stateDir is only partly emptied; remove {} too",
+                    path.display()
+                )));
+            }
+            *is_refused = false;
+        }
         let around = match self.surroundings().await {
             Err(failure) if state != State::Empty && self.has_checked_state() => {
                 tracing::warn!(%failure, "restarting without Kubernetes' API");
@@ -77,7 +100,10 @@ impl Pod {
         }
         match decision::decide(&self.name, self.args.role(), &state, &around) {
             Start::Wait(why) => return Ok(Progress::Waiting(why)),
-            Start::Refuse(why) => return Err(Failure::new(why)),
+            Start::Refuse(why) => {
+                *is_refused = true;
+                return Err(Failure::new(why));
+            }
             Start::Discard => {
                 let dir = self.args.member_dir();
                 std::fs::remove_dir_all(&dir)
