@@ -120,6 +120,7 @@ mutants! {
     TornRecordReplayed: "R9", "replica/log_record", "a record is replayed although its data is incomplete";
     ReplayNothing: "R9", "mirror/take_over/decide", "the replay buffer is not replayed";
     ReplayNotBelieved: "R9", "mirror/replay", "data loss is reported although the replay buffer is complete";
+    InheritedUnflushed: "R9", "mirror/replay", "an earlier session's cached writes count as durable before a flush";
     KeptTooShort: "R9", "mirror/replay", "a write leaves the replay buffer once one member has flushed it";
     LastMemberCaches: "R9", "mirror/in_sync", "the last member's writes are acknowledged before they are durable";
     FlushSkipsWrites: "R9", "mirror/coordinator", "a flush leaves out a mirror that has unflushed writes";

@@ -52,6 +52,7 @@ mod event;
 mod faults;
 mod features;
 mod gateway;
+mod inherited;
 mod layout_7;
 mod limits;
 mod liveness;

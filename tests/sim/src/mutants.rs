@@ -320,6 +320,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         }
         Mutant::ReplayNothing => plan(&[Register]).only(&[PowerCutAll]),
         Mutant::ReplayNotBelieved => plan(&[PowerOn]).wants(&[PowerCutAll]),
+        Mutant::InheritedUnflushed => plan(LOST).scripted(World::cut_power_before_the_first_flush),
         Mutant::KeptTooShort => plan(&[Register, Entered]).only(&[PowerCutAll]).often(),
         Mutant::LastMemberCaches => plan(&[Durable]),
         Mutant::SumsUnchecked => plan(&[InventedData]).wants(&[BitFlips]),

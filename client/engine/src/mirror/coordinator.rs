@@ -504,6 +504,7 @@ impl Mirror {
         ) {
             return self.reopen(step);
         }
+        self.replay.observe_flushes(replicas, set);
         if reconciler.advance(step, replicas, set, flusher, recovery, &self.dirty.cuts) {
             self.replay.on_reconciled();
             self.foreground.on_reconciled();
@@ -944,8 +945,10 @@ impl Mirror {
         }
         let session = Session {
             forced: self.recovery.is_requested(),
+            restores_writes: self.replay.restores_writes(),
             replay_complete: self.replay.is_complete(),
             has_replay: self.has_replay(),
+            has_reported_loss: self.replay.is_recovering_from_loss(),
         };
         let Phase::Opening { opening, .. } = &mut self.phase else {
             return;
@@ -1006,6 +1009,8 @@ impl Mirror {
             blocked: plan.regions.blocked.len(),
             awaited: self.replicas.ids_of(plan.regions.wait_for),
         });
+        self.replay
+            .on_take_over(plan.flush_suffices.then(|| self.flusher.next()));
         // Beside an intact member nothing is replayed, so a killed member may still lack checksums.
         let is_replayed = self.knows_every_write() && (plan.replay || !self.has_replay());
         self.reconciler.start(plan.regions, is_replayed);
@@ -1028,6 +1033,7 @@ impl Mirror {
             }
         }
         if plan.report_loss {
+            self.replay.on_loss_reported();
             self.foreground.on_data_loss(step);
             if !mutant::is(Mutant::SilentLoss) {
                 step.emit(Output::PowerOn { own: false });

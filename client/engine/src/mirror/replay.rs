@@ -6,9 +6,9 @@
 //! ```
 //!
 //! A write stays in the buffer until every member has answered a flush that began after its
-//! acknowledgement. Once the regions that take-over found dirty are reconciled, any one member's
-//! durable data plus the buffer therefore contains every acknowledged write. From then on a member
-//! that lost its cache is as good as any other, and no missing replica needs to be awaited.
+//! acknowledgement. Once the writes of earlier sessions are durable on every member, any one
+//! member's durable data plus the buffer therefore contains every acknowledged write. From then on a
+//! member that lost its cache is as good as any other, and no missing replica needs to be awaited.
 //! Initiators lose nothing: they see no POWER ON, and their flushes succeed.
 //!
 //! Durable writes are buffered too while older writes are, so that a replay cannot overwrite them.
@@ -110,12 +110,29 @@ struct Entry {
     covered_by: FlushNo,
 }
 
+/// What is known about the writes that earlier sessions acknowledged. The buffer lacks them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Inherited {
+    /// A member may lack some of them.
+    #[default]
+    Unknown,
+    /// Every member holds them, and this flush makes them durable.
+    Cached(FlushNo),
+    /// They are durable on every member. The members may still differ in unacknowledged writes.
+    Durable,
+    /// The session has reported their loss. A member may still lack a flushed write whose record
+    /// was damaged (W8), so no member alone can take a replay.
+    Lost,
+    /// Every region that take-over found dirty is equal and durable on all members.
+    Reconciled,
+}
+
 /// The buffered writes, in order of acknowledgement.
 #[derive(Debug, Default)]
 pub struct ReplayBuffer {
     entries: VecDeque<Entry>,
     bytes: u64,
-    complete: bool,
+    inherited: Inherited,
 }
 
 impl ReplayBuffer {
@@ -129,13 +146,48 @@ impl ReplayBuffer {
     }
 
     /// Whether every acknowledged write is durable on every member or is in the buffer.
+    pub fn restores_writes(&self) -> bool {
+        matches!(self.inherited, Inherited::Durable | Inherited::Reconciled)
+            && !mutant::is(Mutant::ReplayNotBelieved)
+    }
+
+    /// Whether a replay also restores every checksum (R10).
     pub fn is_complete(&self) -> bool {
-        self.complete && !mutant::is(Mutant::ReplayNotBelieved)
+        self.restores_writes() && self.inherited == Inherited::Reconciled
+    }
+
+    /// `durable_by` is the flush that makes the earlier sessions' writes durable, if a flush suffices.
+    pub fn on_take_over(&mut self, durable_by: Option<FlushNo>) {
+        if matches!(self.inherited, Inherited::Unknown | Inherited::Cached(_)) {
+            self.inherited = durable_by.map_or(Inherited::Unknown, Inherited::Cached);
+        }
+    }
+
+    pub fn on_loss_reported(&mut self) {
+        self.inherited = Inherited::Lost;
+    }
+
+    /// While this holds, every write is durable before it is acknowledged. A second power cut then
+    /// loses nothing, and fails no further flush.
+    pub fn is_recovering_from_loss(&self) -> bool {
+        self.inherited == Inherited::Lost
+    }
+
+    /// Notes when the earlier sessions' writes are durable. A member that take-over left out must
+    /// first have left the committed set, because it could otherwise return as the only member.
+    pub fn observe_flushes(&mut self, replicas: &Replicas, set: &InSyncSet) {
+        if let Inherited::Cached(flush) = self.inherited
+            && set.all_required_attached(replicas)
+            && (replicas.have_flushed(flush, set.required(replicas))
+                || mutant::is(Mutant::InheritedUnflushed))
+        {
+            self.inherited = Inherited::Durable;
+        }
     }
 
     /// Every region that take-over found dirty is now equal and durable on all members.
     pub fn on_reconciled(&mut self) {
-        self.complete = true;
+        self.inherited = Inherited::Reconciled;
     }
 
     /// Buffers a write that is being acknowledged.

@@ -1246,6 +1246,27 @@ fn killing_every_process_at_once_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
+fn a_power_cut_before_a_new_sessions_first_flush_is_reported() {
+    for seed in 1..=4 {
+        let outcome = scenario_of(seed, World::cut_power_before_the_first_flush);
+        assert_eq!(outcome.counters.power_ons, 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_power_cut_during_reconciliation_loses_nothing_and_reports_no_loss() {
+    for seed in 1..=4 {
+        for is_second_cut in [false, true] {
+            let setup = Setup::quiet(seed).with_only_layout_7();
+            let outcome = run_scenario(setup, |w| w.cut_power_during_reconciliation(is_second_cut))
+                .unwrap_or_else(|failure| panic!("{failure}"));
+            let losses = u64::from(is_second_cut);
+            assert_eq!(outcome.counters.power_ons, losses, "seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn a_cache_loss_is_reported_after_the_old_owners_last_acknowledgement() {
     for seed in 1..=3 {
         let outcome = scenario_of(seed, World::resume_owner_after_its_write_is_lost);

@@ -39,6 +39,11 @@ impl Context<'_> {
         }
     }
 
+    /// Whether a write must be durable before it is acknowledged (R9).
+    pub(super) fn needs_write_through(&self) -> bool {
+        self.set.needs_write_through() || self.replay.is_recovering_from_loss()
+    }
+
     /// The replicas that must have completed a write or flush for it to be acknowledged now. `None`
     /// while nothing may be acknowledged (R2).
     pub(super) fn required_for_ack(&self) -> Option<Mask> {

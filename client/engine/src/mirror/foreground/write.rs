@@ -58,7 +58,7 @@ impl Write {
         command: &mut Command,
         resends: u8,
     ) -> Self {
-        command.fua |= cx.set.needs_write_through();
+        command.fua |= cx.needs_write_through();
         command.generation = cx.generation;
         let targets = cx.replicas.live();
         for region in command.regions() {
@@ -208,7 +208,7 @@ impl Write {
     /// 1. Every required replica must have completed it, and no removal from the set may be in
     ///    progress (R2). Any set that a later session can find then has the write on all of its
     ///    members.
-    /// 2. If only one member is left and the write was sent without FUA, it waits for a flush there
+    /// 2. If the mirror must write through and the write was sent without FUA, it waits for a flush
     ///    (R9).
     /// 3. A volatile write enters the replay buffer, so that it survives the loss of every cache
     ///    (R9). A durable write enters it too while older writes are buffered, because their replay
@@ -224,7 +224,7 @@ impl Write {
         else {
             return false;
         };
-        let needs_flush = cx.set.needs_write_through() && !command.fua;
+        let needs_flush = cx.needs_write_through() && !command.fua;
         if needs_flush
             && self
                 .durable_by

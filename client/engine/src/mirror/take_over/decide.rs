@@ -63,12 +63,14 @@ pub struct Facts<'a> {
     /// An operator has requested a forced recovery.
     pub forced: bool,
     /// Losing every cache loses no acknowledged write: the write cache is off, or the replay buffer
-    /// is complete (R9).
+    /// holds all that are not durable (R9).
     pub writes_recoverable: bool,
     /// The session knows every write whose checksum a member may have lost (R10).
     pub replay_complete: bool,
     /// The session has writes to replay.
     pub has_replay: bool,
+    /// The session has already reported the loss of the earlier sessions' cached writes.
+    pub has_reported_loss: bool,
 }
 
 #[derive(Debug)]
@@ -94,6 +96,9 @@ pub struct Plan {
     pub regions: RegionPlan,
     /// Acknowledged writes may have been lost, and initiators must be told.
     pub report_loss: bool,
+    /// No kept member lacks an acknowledged write that another replica must supply. One flush then
+    /// makes those writes safe from a power cut, however long the reconciliation takes (R9).
+    pub flush_suffices: bool,
     /// The replay buffer must be rewritten before serving.
     pub replay: bool,
     /// These members must first list their deferred extents as suspect, because a missing member may
@@ -251,8 +256,10 @@ pub fn decide(facts: &Facts) -> Decision {
     // replica may lack it.
     let lists = RegionLists::union(keep.iter().map(|slot| facts.lists(slot)));
     // A member that has not restarted since an earlier session confirmed it has lost no data since
-    // then, and that session already reported any earlier loss.
-    let already_reported = facts.reports(keep).any(|report| !report.restarted);
+    // then, and that session already reported any earlier loss. This session's own report suffices
+    // too, if none of its writes is unflushed.
+    let already_reported = facts.reports(keep).any(|report| !report.restarted)
+        || facts.has_reported_loss && !facts.has_replay;
     // A mirror with a single replica writes through (R9).
     let writes_through = facts.replicas.len() == 1;
     let awaits_member =
@@ -268,7 +275,10 @@ pub fn decide(facts: &Facts) -> Decision {
     };
     let mut regions = plan_regions(facts, keep, &lists, wait_for);
     if lossless.is_empty() && !facts.replay_complete {
-        regions.witnesses = if written_off { keep } else { keep | absent };
+        // A witness may miss the replay, and the initiators are told of no loss.
+        if !(facts.writes_recoverable && facts.has_replay) {
+            regions.witnesses = if written_off { keep } else { keep | absent };
+        }
         regions.stale_witnesses = facts.defined - regions.witnesses;
         regions.is_forced = facts.forced;
     }
@@ -286,9 +296,22 @@ pub fn decide(facts: &Facts) -> Decision {
             && !facts.writes_recoverable
             && !already_reported
             && !writes_through,
+        flush_suffices: (wait_for | facts.awaited).is_empty()
+            && facts.reports(keep).all(has_every_write),
         // Replay also follows a mere process kill: it restores the checksums that the members lack.
         replay: intact.is_empty() && facts.has_replay && !mutant::is(Mutant::ReplayNothing),
     }))
+}
+
+/// Whether a member holds every write that it answered, with its checksum. Before layout 7, a kill
+/// can lose the checksums in suspect regions.
+fn has_every_write(report: Report) -> bool {
+    let info = report.info;
+    if info.suspect == 0 {
+        info.kept || !report.restarted
+    } else {
+        info.kept && info.has_layout_7
+    }
 }
 
 fn plan_regions(facts: &Facts, keep: Mask, lists: &RegionLists, wait_for: Mask) -> RegionPlan {

@@ -18,9 +18,13 @@ pub struct Session {
     /// An operator has requested a forced recovery.
     pub forced: bool,
     /// Every acknowledged write is durable on every member or is in the replay buffer (R9).
+    pub restores_writes: bool,
+    /// A replay also restores every checksum (R10).
     pub replay_complete: bool,
     /// The replay buffer holds writes, or writes were in flight when the last member was lost.
     pub has_replay: bool,
+    /// The session has already reported the loss of the earlier sessions' cached writes.
+    pub has_reported_loss: bool,
 }
 
 /// The timers of the opening phase.
@@ -158,9 +162,10 @@ impl Opening {
                 .member_ready_since
                 .map_or(0, |since| now.saturating_sub(since)),
             forced: session.forced,
-            writes_recoverable: session.replay_complete || !cfg.write_cache,
+            writes_recoverable: session.restores_writes || !cfg.write_cache,
             replay_complete: session.replay_complete,
             has_replay: session.has_replay,
+            has_reported_loss: session.has_reported_loss,
         }
     }
 }

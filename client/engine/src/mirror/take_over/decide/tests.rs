@@ -189,6 +189,7 @@ impl Case {
             writes_recoverable: self.can_replay,
             replay_complete: false,
             has_replay: self.can_replay,
+            has_reported_loss: false,
         }
     }
 
@@ -274,6 +275,41 @@ fn losing_every_cache_is_replayed_or_reported() {
             "keep {0, 1}",
         ),
     ]);
+}
+
+#[test]
+fn a_flush_suffices_only_if_every_kept_member_has_every_write() {
+    let suffices = |case: Case| case.plan().flush_suffices;
+    let killed = || case(&[Running, Killed]);
+    assert!(suffices(case(&[Running, Running, PowerCut])));
+    assert!(suffices(killed().with(1, |r| r.info.has_layout_7 = true)));
+    assert!(!suffices(killed()));
+    assert!(!suffices(case(&[PowerCut, PowerCut])));
+    assert!(!suffices(case(&[Running, Unreachable]).awaited(1)));
+}
+
+#[test]
+fn a_session_reports_a_second_loss_only_if_it_has_unflushed_writes() {
+    let case = case(&[PowerCut, Unreachable]);
+    for has_replay in [false, true] {
+        let facts = Facts {
+            has_reported_loss: true,
+            has_replay,
+            ..case.facts()
+        };
+        let Decision::Open(plan) = decide(&facts) else {
+            panic!("expected a plan");
+        };
+        assert_eq!(plan.report_loss, has_replay);
+        assert_eq!(plan.regions.wait_for, mask(&[1]));
+    }
+}
+
+#[test]
+fn a_witness_that_may_miss_the_replay_is_stale() {
+    let plan = case(&[PowerCut, Unreachable]).can_replay().plan();
+    assert_eq!(plan.regions.witnesses, Mask::EMPTY);
+    assert_eq!(plan.regions.stale_witnesses, mask(&[0, 1]));
 }
 
 #[test]
