@@ -324,6 +324,8 @@ fn write_waiting_for_min_in_sync_fails_when_its_replicas_are_lost() {
         for slot in 0..3 {
             rig.hold(slot, Kind::Hashes);
         }
+        // This replica lacks a checksum, so the buffer is incomplete until region 0 is reconciled.
+        rig.replicas[1].kill();
         rig.take_over_with(|cfg| cfg.min_in_sync = 3);
         rig.hold(2, Kind::Write);
         let write = rig.write(300, 7);
@@ -348,6 +350,27 @@ fn write_waiting_for_min_in_sync_fails_when_its_replicas_are_lost() {
             "adopted: {adopted}"
         );
         rig.must_heal();
+    }
+}
+
+#[test]
+fn write_waiting_for_min_in_sync_survives_a_power_cut_during_reconciliation() {
+    let mut rig = Rig::new(3);
+    rig.write(7, 7);
+    for slot in 0..3 {
+        rig.hold(slot, Kind::Hashes);
+    }
+    rig.take_over_with(|cfg| cfg.min_in_sync = 3);
+    rig.hold(2, Kind::Write);
+    let write = rig.write(300, 8);
+    rig.down(2);
+    rig.cut_power(&[0, 1]);
+    rig.must_heal();
+    assert_eq!(rig.power_ons, 0);
+    assert_eq!(rig.ended.get(&write), Some(&OpOutcome::Done));
+    for (block, data) in [(7, 7), (300, 8)] {
+        let read = rig.read(block);
+        assert_eq!(rig.got(read), Some(data));
     }
 }
 
