@@ -334,6 +334,7 @@ impl Model {
                 .flat_map(|s| s.core.status().into_iter().enumerate())
                 .filter(|(_, m)| m.unsettled > 0 || m.waits.is_some())
                 .map(|(mirror, _)| mirror)
+                .filter(|mirror| self.volume(id).history.is_unsettled(*mirror))
                 .collect();
             for mirror in unsettled {
                 self.excuse(id, mirror);
