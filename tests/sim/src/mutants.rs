@@ -270,9 +270,8 @@ pub fn plan(mutant: Mutant) -> Plan {
             .only(&[PowerCut, KillGateway, TakeOver])
             .often(),
         Mutant::GoOnWithRestarted => plan(&[Register]).only(&[TakeOverAfterPowerCut]),
-        Mutant::ReleaseToOlder => {
-            plan(&[Register]).scripted(|world| world.read_write_that_awaited_replicas_missed(true))
-        }
+        Mutant::ReleaseToOlder => plan(&[Register, Entered])
+            .scripted(|world| world.read_write_that_awaited_replicas_missed(true)),
         Mutant::LostBaseForgotten => {
             plan(&[Register, Assertion]).scripted(World::lose_awaited_replicas_again)
         }
@@ -578,13 +577,29 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::SlotReusedEarly => 2,
         Mutant::AckBeforeCommit => 4,
         Mutant::RefusalCountsAsDone => 4,
-        Mutant::UnlockEarly => 8,
+        Mutant::UnlockEarly => 11,
         Mutant::AbortAtOnce => 4,
         Mutant::FlushPastLog => 8,
         Mutant::JoinIgnoresItsOwn => 22,
         Mutant::StaleReservation => 11,
-        Mutant::TornBlockUnlisted => 4,
+        Mutant::TornBlockUnlisted => 7,
         Mutant::TornRecordReplayed => 8,
+        Mutant::SkipAttachCheck => 2,
+        Mutant::EpochReused => 2,
+        Mutant::RemovedUnflushed => 3,
+        Mutant::ReplyAfterLease => 2,
+        Mutant::GrantNotNoted => 2,
+        Mutant::WritesShareLocks => 2,
+        Mutant::EqualiseWithoutLock => 3,
+        Mutant::StoreSetEarly => 2,
+        Mutant::LastMemberCaches => 2,
+        Mutant::SumsUnchecked => 2,
+        Mutant::FirstBadCopyIsAll => 3,
+        Mutant::ActOnOldNews => 2,
+        Mutant::CheckedOnArrival => 2,
+        Mutant::SendBeforePersist => 3,
+        Mutant::IdReused => 2,
+        Mutant::RemovedHeard => 2,
         _ => 1,
     }
 }
@@ -757,27 +772,30 @@ pub fn hunt(mutant: Mutant, from: u64, most: u64, ops: u64, threads: usize) -> H
     let next = AtomicU64::new(from);
     let end = AtomicU64::new(from + most);
     let tried = Mutex::new(BTreeMap::new());
+    // Returns false once no seed is left.
+    let try_next = || {
+        let seed = next.fetch_add(1, Ordering::Relaxed);
+        if seed >= end.load(Ordering::Relaxed) {
+            return false;
+        }
+        let outcome = try_seed(mutant, &setup_for(mutant, seed, ops));
+        if outcome == Tried::Unsound
+            || matches!(outcome, Tried::Found(checker) if meant.contains(&checker))
+        {
+            // Lower seeds still run to completion.
+            end.fetch_min(seed + 1, Ordering::Relaxed);
+        }
+        tried
+            .lock()
+            .expect("the lock is not poisoned")
+            .insert(seed, outcome);
+        true
+    };
+    // The first seed usually detects the mutant, so seeds beside it would be wasted.
+    try_next();
     std::thread::scope(|scope| {
         for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= end.load(Ordering::Relaxed) {
-                        return;
-                    }
-                    let outcome = try_seed(mutant, &setup_for(mutant, seed, ops));
-                    if outcome == Tried::Unsound
-                        || matches!(outcome, Tried::Found(checker) if meant.contains(&checker))
-                    {
-                        // Lower seeds still run to completion.
-                        end.fetch_min(seed + 1, Ordering::Relaxed);
-                    }
-                    tried
-                        .lock()
-                        .expect("the lock is not poisoned")
-                        .insert(seed, outcome);
-                }
-            });
+            scope.spawn(|| while try_next() {});
         }
     });
     summarise(
