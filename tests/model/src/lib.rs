@@ -68,7 +68,8 @@
 //!   configurations treat storing sets and flushing the same way (`store_at_once`,
 //!   `flush_at_once`). Replies arrive at once unless `late` is set.
 //! - The replay buffer holds one block, so one write is replayed at a time. The buffer is complete
-//!   (`Replay::complete`) as soon as the one region is reconciled.
+//!   (`Replay::complete`) as soon as the one region is reconciled. Only the simulator has the states
+//!   of `Inherited` before that.
 //! - A replica reports at once that it has lost data, and that it is intact again.
 //!
 //! Removing the following rules breaks no property in the configurations meant for them, so they
