@@ -275,7 +275,7 @@ pub fn decide(facts: &Facts) -> Decision {
     };
     let mut regions = plan_regions(facts, keep, &lists, wait_for);
     if lossless.is_empty() && !facts.replay_complete {
-        // A witness may miss the replay, and the initiators are told of no loss.
+        // If the session relies on a replay, every witness is stale, because it may miss that.
         if !(facts.writes_recoverable && facts.has_replay) {
             regions.witnesses = if written_off { keep } else { keep | absent };
         }
