@@ -95,7 +95,7 @@ long_test() {
         released-examples) can "$1" git history && step "$1" tests/released-examples ;;
         api) can "$1" curl venv && step "$1" api ;;
         aws) can "$1" tofu && step "$1" deploy/check aws ;;
-        lvm) can_boot_debian "$1" && step "$1" with_program tests/vm/lvm --long ;;
+        lvm) can_boot_debian "$1" faketime && step "$1" with_program tests/vm/lvm --long ;;
         disks)
             provide smartctl:smartmontools
             can_boot_debian "$1" smartctl && step "$1" with_program tests/vm/disks

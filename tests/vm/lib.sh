@@ -136,9 +136,12 @@ power_on() {
             *) disks+=(-device "virtio-blk-pci,drive=$serial,serial=$serial,num-queues=1") ;;
         esac
     done
+    # A test sets CLOCK_RATE to slow its guests' clocks down. `faketime` would fork, so qemu gets only its library.
+    local clock=()
+    [ -z "${CLOCK_RATE-}" ] || clock=("LD_PRELOAD=$(faketime -m -f +0 printenv LD_PRELOAD)" "FAKETIME=+0 x$CLOCK_RATE")
     # With randomised addresses (no norandmaps), qemu translates every program again each time that it runs.
     # qemu 7.2 can corrupt EFLAGS in cmpxchg16b (cx16), which crashes the guest in its slab allocator.
-    qemu-system-x86_64 -accel tcg,tb-size=512 -cpu Nehalem,+rdrand,+pclmulqdq,+aes,-cx16 \
+    env "${clock[@]}" qemu-system-x86_64 -accel tcg,tb-size=512 -cpu Nehalem,+rdrand,+pclmulqdq,+aes,-cx16 \
         -smp "${guest_cpus[$name]}" -m "${guest_memory[$name]}" \
         -machine q35,graphics=off,vmport=off,hpet=on -nodefaults -no-user-config -display none \
         -kernel "$image/vmlinux" -initrd "$image/initrd.img" \
