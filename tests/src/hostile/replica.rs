@@ -803,7 +803,7 @@ fn check_all(rig: &mut Rig, truth: &[Truth], forged: bool, seen: &mut Seen) {
 }
 
 fn check_block(block: u64, data: &[u8], truth: &[Truth], forged: bool) {
-    let zeroes = || data.iter().all(|byte| *byte == 0);
+    let zeroes = || data == vec![0; data.len()];
     let is = |seed| data == &pattern(block, seed)[..];
     let right = match truth[block as usize] {
         Truth::Zeroes => zeroes(),
