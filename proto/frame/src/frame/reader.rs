@@ -315,7 +315,7 @@ mod tests {
             sizes in proptest::collection::vec(prop_oneof![1usize..100, 1usize..300_000], 1..8),
         ) {
             let frames: Vec<Encoded> = blocks.iter().enumerate().map(|(i, blocks)| write(i as u64, *blocks)).collect();
-            let stream: Vec<u8> = frames.iter().flat_map(|f| [&f.head[..], &f.payload[..]].concat()).collect();
+            let stream = frames.iter().flat_map(|f| [&f.head[..], &f.payload[..]]).collect::<Vec<_>>().concat();
             // Single bytes would be too slow for large frames.
             let least = stream.len() / 20_000 + 1;
             let sizes: Vec<usize> = sizes.into_iter().map(|size| size.max(least)).collect();
