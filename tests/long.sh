@@ -143,7 +143,8 @@ long_test() {
         chaos) can "$1" root ip nft && step "$1" with_program tests/chaos --minutes 20 --seed $RANDOM ;;
         soak) can "$1" qemu-iscsi jq && step "$1" with_program tests/soak ;;
         simulation)
-            step "clippy with the planted faults" cargo clippy --profile suite -p sim --features mutants --all-targets -- -D warnings
+            step "clippy with the planted faults" cargo clippy --config tests/suite.toml --profile suite -p sim \
+                --features mutants --all-targets -- -D warnings
             step "$1" cargo run --release --locked --quiet -p sim -- --seeds 3000
             ;;
         browse)
