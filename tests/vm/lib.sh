@@ -67,6 +67,8 @@ begin() {
     fi
     # PID 1 ignores signals that it does not handle.
     trap 'exit 130' INT TERM
+    # faketime names its shared memory after a process id, and a killed guest leaves it behind. The ids repeat in every run.
+    [ -z "${CLOCK_RATE-}" ] || mount -t tmpfs tmpfs /dev/shm
     [ -n "$dir" ] || { dir=$(mktemp -d -t "md99-$test_name.XXXXXX") && temporary=1; }
     mkdir -p "$dir"
     touch "$dir/passed"
