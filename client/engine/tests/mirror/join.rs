@@ -1199,6 +1199,24 @@ fn resync_that_blocks_writes_does_not_yield_to_reads() {
 }
 
 #[test]
+fn resync_that_blocks_writes_ignores_the_limit() {
+    let mut rig = Rig::with_min_in_sync_two();
+    rig.down(2);
+    for region in 0..4 {
+        rig.write(region * 256, 7);
+    }
+    rig.step(Input::LimitResync(Some(1)));
+    rig.down(1);
+    let write = rig.write(9, 9);
+    assert!(!rig.is_done(write));
+    rig.up(2);
+    rig.run(2_000);
+    assert!(rig.is_done(write), "{:?}", rig.mirror.status());
+    rig.step(Input::LimitResync(None));
+    rig.must_heal();
+}
+
+#[test]
 fn join_completes_under_continuous_comparisons_and_requests() {
     let mut rig = Rig::new(3);
     rig.down(2);

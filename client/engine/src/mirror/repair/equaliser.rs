@@ -321,12 +321,14 @@ impl Equaliser {
             .count()
             < most
             && self.has_room()
-            && self.throttle.allowance(now, under_load) > 0
+            && (!yields || self.throttle.allowance(now, under_load) > 0)
             && (!needs_turn || self.background_turns.has_ready())
             && let Some(region) = self.next_background(now, cx)
         {
             self.background_turns.on_start(now, region);
-            self.throttle.on_start(now, self.region_bytes(region));
+            if yields {
+                self.throttle.on_start(now, self.region_bytes(region));
+            }
             self.start(step, cx, region, None);
             // The run has already ended if it had no participant.
             if let Some(job) = self.jobs.get_mut(&region) {
