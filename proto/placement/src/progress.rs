@@ -162,13 +162,35 @@ pub fn of_job(status: &ClusterStatus, cluster: &ObservedCluster, job: &Job) -> P
     } else {
         None
     };
-    let eta_ms = elapsed_ms.map(|elapsed_ms| (elapsed_ms as f64 * (1.0 - done) / done) as u64);
+    let copies: Vec<(u64, &Progress)> = parts
+        .iter()
+        .filter(|(.., part)| part.waits.is_none() && part.done > 0.0 && part.done < 1.0)
+        .map(|(_, size, part)| (*size, part))
+        .collect();
+    let eta_ms = if copies.is_empty() {
+        // Between two copies, only the job's average rate is known.
+        elapsed_ms.map(|elapsed_ms| (elapsed_ms as f64 * (1.0 - done) / done) as u64)
+    } else {
+        time_left_ms(left_bytes, &copies)
+    };
     Progress {
         replicas_left: parts.len(),
         done,
         eta_ms,
         waits,
     }
+}
+
+/// The time for `left_bytes` at the recent rate of the running copies, each given with its size.
+fn time_left_ms(left_bytes: f64, copies: &[(u64, &Progress)]) -> Option<u64> {
+    let slowest_ms = copies.iter().filter_map(|(_, copy)| copy.eta_ms).max()?;
+    let mut bytes_per_ms = 0.0_f64;
+    for (size, copy) in copies {
+        if let Some(eta_ms) = copy.eta_ms {
+            bytes_per_ms += *size as f64 * (1.0 - copy.done) / eta_ms.max(1) as f64;
+        }
+    }
+    Some(slowest_ms.max((left_bytes / bytes_per_ms) as u64))
 }
 
 fn no_room(volume: &VolumeInfo) -> String {
@@ -281,4 +303,22 @@ pub fn rebuild_obstacle(
             .is_none()
             .then(|| "no other node has room".to_owned())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Progress, time_left_ms};
+
+    #[test]
+    fn a_job_proceeds_at_the_recent_rate_of_its_copies() {
+        let [fast, slow, stalled] = [Some(100), Some(400), None].map(|eta_ms| Progress {
+            done: 0.5,
+            eta_ms,
+            ..Progress::default()
+        });
+        let both = [(800, &fast), (800, &slow)];
+        assert_eq!(time_left_ms(5_000.0, &both), Some(1_000));
+        assert_eq!(time_left_ms(800.0, &both), Some(400));
+        assert_eq!(time_left_ms(400.0, &[(800, &stalled)]), None);
+    }
 }

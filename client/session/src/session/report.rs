@@ -184,14 +184,14 @@ impl Reporter {
                 report.regions_todo = *todo as u64;
                 report.regions_total = *total as u64;
                 report.bytes_copied = *copied_bytes;
-                let elapsed = now.saturating_sub(*started).max(1);
-                report.bytes_per_second = copied_bytes * 1_000 / elapsed;
                 let done = (total - todo) as u64;
                 let key = (replica.replica, *started);
                 if !self.joins.contains_key(&key) {
                     self.joins.retain(|_, join| !join.is_abandoned(now));
                 }
                 let join = self.joins.entry(key).or_insert(TimeLeft::new(*started));
+                join.record(now, done, *copied_bytes);
+                report.bytes_per_second = join.bytes_per_second(now, *copied_bytes);
                 report.eta_ms = join.estimate(now, done, *todo as u64);
             }
         }

@@ -8,6 +8,7 @@ const PERIOD_MS: u64 = 15_000;
 struct Mark {
     at: u64,
     done: u64,
+    bytes: u64,
 }
 
 pub(super) struct TimeLeft {
@@ -20,6 +21,7 @@ impl TimeLeft {
         let start = Mark {
             at: started,
             done: 0,
+            bytes: 0,
         };
         Self {
             older: start,
@@ -27,11 +29,27 @@ impl TimeLeft {
         }
     }
 
-    /// In milliseconds, given the regions done and left. `None` without recent progress.
-    pub(super) fn estimate(&mut self, now: u64, done: u64, left: u64) -> Option<u64> {
+    /// Notes the regions done and the bytes copied so far.
+    pub(super) fn record(&mut self, now: u64, done: u64, bytes: u64) {
         if now >= self.newer.at + PERIOD_MS {
-            self.older = std::mem::replace(&mut self.newer, Mark { at: now, done });
+            self.older = std::mem::replace(
+                &mut self.newer,
+                Mark {
+                    at: now,
+                    done,
+                    bytes,
+                },
+            );
         }
+    }
+
+    /// The recent rate, given the bytes copied so far.
+    pub(super) fn bytes_per_second(&self, now: u64, bytes: u64) -> u64 {
+        bytes.saturating_sub(self.older.bytes) * 1_000 / now.saturating_sub(self.older.at).max(1)
+    }
+
+    /// In milliseconds, given the regions done and left. `None` without recent progress.
+    pub(super) fn estimate(&self, now: u64, done: u64, left: u64) -> Option<u64> {
         (now.saturating_sub(self.older.at) * left).checked_div(done.saturating_sub(self.older.done))
     }
 
@@ -47,8 +65,14 @@ mod tests {
     #[test]
     fn a_long_wait_does_not_count_once_the_join_advances() {
         let mut time_left = TimeLeft::new(0);
+        time_left.record(600_000, 0, 0);
+        assert_eq!(time_left.bytes_per_second(600_000, 0), 0);
         assert_eq!(time_left.estimate(600_000, 0, 300), None);
+        time_left.record(615_000, 100, 30_000);
+        assert_eq!(time_left.bytes_per_second(615_000, 30_000), 2_000);
         assert_eq!(time_left.estimate(615_000, 100, 200), Some(30_000));
+        time_left.record(630_000, 100, 30_000);
+        assert_eq!(time_left.bytes_per_second(630_000, 30_000), 0);
         assert_eq!(time_left.estimate(630_000, 100, 200), None);
     }
 }
