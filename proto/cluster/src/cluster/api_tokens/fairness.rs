@@ -36,29 +36,43 @@ fn fair_share(total: u64, mut other_demands: Vec<u64>) -> u64 {
     left / claimants
 }
 
+/// One copy's part of `total`, given the owner and the demand of every other copy.
+fn copy_share(total: u64, owner: Option<&str>, others: &[(Option<&str>, u64)]) -> u64 {
+    let mut own_demands = Vec::new();
+    let mut rivals: BTreeMap<Option<&str>, u64> = BTreeMap::new();
+    for &(other, demand) in others {
+        if other == owner {
+            own_demands.push(demand);
+        } else {
+            let sum = rivals.entry(other).or_default();
+            *sum = sum.saturating_add(demand);
+        }
+    }
+    let owner_share = fair_share(total, rivals.into_values().collect());
+    fair_share(owner_share, own_demands).max(1)
+}
+
 impl ClusterView {
     /// The part of the cluster's rebuild limit for one new replica of this volume. Owners get equal
-    /// parts, except for what their resync limits leave unused.
+    /// parts, and so do an owner's copies, except for what their resync limits leave unused.
     #[doc(hidden)]
     pub fn rebuild_share(&self, volume: VolumeId, bytes_per_second: u64) -> u64 {
-        // The number of new replicas, and the sum of their resync limits.
-        let mut owners: BTreeMap<Option<&str>, (u64, u64)> = BTreeMap::new();
+        let mut others = Vec::new();
         for known in &self.volumes {
             for _ in known
                 .mirrors
                 .iter()
                 .filter(|it| it.added().is_some_and(|added| !it.is_in_sync(added.id)))
+                .skip(usize::from(known.id == volume))
             {
-                let (copies, demand) = owners.entry(self.owner_token(known.id)).or_default();
-                *copies += 1;
-                *demand = demand.saturating_add(known.resync_limit.unwrap_or(u64::MAX));
+                // A volume's mirrors share its limit.
+                let demand = known
+                    .resync_limit
+                    .map_or(u64::MAX, |limit| limit / known.mirrors.len() as u64);
+                others.push((self.owner_token(known.id), demand));
             }
         }
-        let own_copies = owners
-            .remove(&self.owner_token(volume))
-            .map_or(1, |(copies, _)| copies);
-        let other_demands = owners.into_values().map(|(_, demand)| demand).collect();
-        (fair_share(bytes_per_second, other_demands) / own_copies).max(1)
+        copy_share(bytes_per_second, self.owner_token(volume), &others)
     }
 }
 
@@ -84,6 +98,13 @@ mod tests {
             Some("third"),
             2
         ));
+    }
+
+    #[test]
+    fn a_throttled_copy_leaves_its_unused_bandwidth_to_its_owner() {
+        assert_eq!(copy_share(100, None, &[(None, u64::MAX)]), 50);
+        assert_eq!(copy_share(100, None, &[(None, 2)]), 98);
+        assert_eq!(copy_share(100, None, &[(None, 2), (OTHER, u64::MAX)]), 48);
     }
 
     #[test]
