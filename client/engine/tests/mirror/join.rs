@@ -1217,6 +1217,26 @@ fn resync_that_blocks_writes_ignores_the_limit() {
 }
 
 #[test]
+fn waiting_turn_releases_only_its_idle_disks() {
+    let mut rig = Rig::before(3, 4096);
+    for slot in 0..3 {
+        rig.replicas[slot].grants_turns = true;
+        rig.hold(slot, Kind::Turn);
+        rig.hold(slot, Kind::EndTurn);
+    }
+    rig.open();
+    rig.compare(1, false);
+    rig.answer(0, Kind::Turn, |_| Reply::Turn { slice_ms: 20 });
+    rig.answer(1, Kind::Turn, |_| Reply::Turn { slice_ms: 2 });
+    assert_eq!(rig.count(0, Kind::EndTurn), 0);
+    rig.run(100);
+    assert_eq!(
+        [0, 1, 2].map(|slot| rig.count(slot, Kind::EndTurn)),
+        [1, 0, 0]
+    );
+}
+
+#[test]
 fn join_completes_under_continuous_comparisons_and_requests() {
     let mut rig = Rig::new(3);
     rig.down(2);

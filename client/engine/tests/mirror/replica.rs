@@ -54,6 +54,7 @@ impl Block {
 pub struct Replica {
     pub id: ReplicaId,
     pub size: u64,
+    pub grants_turns: bool,
     pub blocks: BTreeMap<u64, Block>,
     /// The contents that survive a power cut.
     pub disk: BTreeMap<u64, Block>,
@@ -83,6 +84,7 @@ impl Replica {
         Self {
             id,
             size,
+            grants_turns: false,
             blocks: BTreeMap::new(),
             disk: BTreeMap::new(),
             dirty: BTreeMap::new(),
@@ -401,7 +403,7 @@ impl Replica {
     fn info(&self) -> AttachInfo {
         AttachInfo {
             has_layout_7: false,
-            grants_turns: false,
+            grants_turns: self.grants_turns,
             incarnation: Incarnation(1),
             held: self.attach,
             asked: self.asked,

@@ -48,6 +48,7 @@ pub enum Pace {
 
 impl Pace {
     /// For how long a gateway may start regions. Empty and partial regions thus share a turn.
+    /// Gateways recognise an idle disk by a slice of at least 20 ms.
     pub fn slice_ms(self) -> u32 {
         match self {
             Self::Full => 20,

@@ -15,6 +15,10 @@ use crate::mirror::types::Output;
 
 /// The next turns are asked for while the current ones run, which hides the round trips.
 const MAX_TURNS: usize = 2 * MAX_BACKGROUND_REGIONS;
+/// Only an idle disk grants a slice of this length.
+const IDLE_SLICE_MS: u32 = 20;
+/// How long an idle disk's grant is kept while another node's is awaited.
+const IDLE_HOLD_MS: u64 = 40;
 
 /// The live replicas whose nodes have a budget.
 pub fn budgeted(replicas: &Replicas) -> Mask {
@@ -32,9 +36,22 @@ struct Ask {
     slot: usize,
     attach: AttachId,
     tag: u64,
+    /// When an idle disk granted it.
+    idle_grant_at: Option<u64>,
 }
 
 impl Ask {
+    fn end(&self, step: &mut Step, replicas: &Replicas, worked_ms: Option<u32>) {
+        if self.is_attached(replicas) {
+            step.emit(Output::Send {
+                slot: self.slot,
+                attach: self.attach,
+                tag: self.tag,
+                request: Request::EndTurn { worked_ms },
+            });
+        }
+    }
+
     fn is_attached(&self, replicas: &Replicas) -> bool {
         replicas[self.slot]
             .attach()
@@ -95,6 +112,7 @@ impl Turn {
             slot,
             attach: replicas.attach(slot).id(),
             tag,
+            idle_grant_at: None,
         });
     }
 
@@ -112,13 +130,18 @@ impl Turn {
 
     fn end(&self, step: &mut Step, replicas: &Replicas) {
         let worked_ms = self.began_at.map(|_| self.worked_ms as u32);
-        for ask in self.asks.iter().filter(|ask| ask.is_attached(replicas)) {
-            step.emit(Output::Send {
-                slot: ask.slot,
-                attach: ask.attach,
-                tag: ask.tag,
-                request: Request::EndTurn { worked_ms },
-            });
+        for ask in &self.asks {
+            ask.end(step, replicas, worked_ms);
+        }
+    }
+
+    /// Frees idle disks for other mirrors during a long wait. The awaited disk then sets the pace.
+    fn release_idle_disks(&mut self, step: &mut Step, replicas: &Replicas) {
+        let now = step.now;
+        let is_overdue =
+            |ask: &mut Ask| ask.idle_grant_at.is_some_and(|at| now >= at + IDLE_HOLD_MS);
+        for ask in self.asks.extract_if(.., is_overdue) {
+            ask.end(step, replicas, None);
         }
     }
 }
@@ -156,6 +179,9 @@ impl Turns {
             if turn.awaited().is_some_and(|ask| !ask.is_attached(replicas)) {
                 turn.ask_next(step, replicas);
             }
+            if turn.stage == Stage::Asking {
+                turn.release_idle_disks(step, replicas);
+            }
         }
         let running = self.0.iter().filter(|turn| turn.is_running()).count();
         while self.0.len() < MAX_TURNS.min(running + wanted) {
@@ -182,6 +208,11 @@ impl Turns {
             Reply::Turn { slice_ms } => *slice_ms,
             _ => 0,
         };
+        if granted_ms >= IDLE_SLICE_MS
+            && let Some(ask) = turn.asks.last_mut()
+        {
+            ask.idle_grant_at = Some(step.now);
+        }
         turn.slice_ms = Some(granted_ms.min(turn.slice_ms.unwrap_or(u32::MAX)));
         turn.ask_next(step, replicas);
     }
