@@ -4,8 +4,8 @@
 //! idle CPU takes longer than the work itself. The thread yields the CPU between polls.
 //!
 //! Polling gains nothing when the CPUs or disks are the bottleneck, and loses next to a CPU-bound
-//! process. Each thread therefore measures both modes periodically, and polls only while that
-//! raises its throughput.
+//! process. A thread therefore polls only on a host with idle cores. There it measures both modes
+//! periodically, and polls only while that raises its throughput.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,9 +14,13 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
+use super::demand;
+
 /// How long a thread polls after an arrival: about the response time of an SSD or a nearby
 /// initiator.
 const POLL_TIME: Duration = Duration::from_millis(1);
+/// A longer poll has let a task do real work.
+const MAX_SPIN: Duration = Duration::from_micros(20);
 /// Above this average time between requests, wake-ups matter too little for polling to pay.
 const SLOW: Duration = Duration::from_millis(2);
 /// A longer gap between requests is counted as this long.
@@ -31,8 +35,9 @@ const MAX_TRIALS: f64 = 128.0;
 const SPENT: f64 = 1.0 / 64.0;
 /// Minimum cost charged to a trial that polled without benefit, because it kept a CPU busy.
 const MIN_WASTE: f64 = 0.5;
-/// Polling occupies a CPU, so it must save at least this fraction of the time.
-const MIN_GAIN: f64 = 0.03;
+/// Polling occupies a CPU, so it must save at least this fraction of the time. A smaller gain
+/// would also be within the noise of the trials.
+const MIN_GAIN: f64 = 0.08;
 /// Weight of the newest comparison in the moving average. The next constant clamps each comparison.
 const WEIGHT: f64 = 1.0 / 8.0;
 const BELIEVED: f64 = 0.25;
@@ -46,7 +51,8 @@ struct Trials {
     /// Requests in the current trial.
     requests: u32,
     took: Duration,
-    /// Time per request in the previous trial; `None` if it exceeded [`SLOW`].
+    /// Time per request in the previous trial; `None` if it exceeded [`SLOW`], or if the host has
+    /// no core to spare.
     before: Option<Duration>,
     /// Trials left before the other mode is tried.
     left: u32,
@@ -164,7 +170,12 @@ pub fn asked(requests: u32) {
     }
     POLLING.with(|polling| {
         let now = Instant::now();
-        polling.trials.borrow_mut().count(now, requests);
+        let mut trials = polling.trials.borrow_mut();
+        trials.count(now, requests);
+        if trials.before.is_some() && !demand::may_poll(now) {
+            trials.before = None;
+        }
+        drop(trials);
         polling.arrived(now);
     });
 }
@@ -177,7 +188,8 @@ pub async fn run() {
         polling.wake.notified().await;
         let _guard = PollGuard::begin(&polling.active);
         let mut seen = None;
-        while polling.polls(Instant::now()) {
+        let mut now = Instant::now();
+        while polling.polls(now) {
             let last = polling.last.get();
             // Nothing has arrived since the last poll, so let other threads run first.
             if seen.replace(last) == Some(last) {
@@ -185,6 +197,11 @@ pub async fn run() {
             }
             // Let the runtime run its tasks and poll its sockets.
             tokio::task::yield_now().await;
+            let took = now.elapsed();
+            now += took;
+            if polling.last.get() == last {
+                demand::on_spin(took.min(MAX_SPIN));
+            }
         }
     }
 }

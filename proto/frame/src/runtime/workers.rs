@@ -17,7 +17,8 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use super::demand::{self, Meter};
+use super::demand;
+pub use super::demand::Meter;
 
 /// The smallest payload that goes to a worker. For a smaller one, the two wake-ups would cost more
 /// than the work.
@@ -92,7 +93,8 @@ pub fn are_in_use() -> bool {
     exist() && meter().is_some()
 }
 
-fn meter() -> Option<Meter> {
+/// The meter for work that this thread hands to another, or `None` if it should keep that work.
+pub fn meter() -> Option<Meter> {
     if IS_FIXED.load(Ordering::Relaxed) {
         Some(Meter::default())
     } else {
