@@ -55,7 +55,8 @@ impl Gauge {
     }
 
     pub fn reach(&self) -> Reach {
-        if self.is_distant || self.sampled_at < self.slow_until {
+        // On one host, a long round trip means busy CPUs, and relaying would add to their load.
+        if self.is_distant || !self.is_local && self.sampled_at < self.slow_until {
             Reach::Slow
         } else if self.is_local {
             Reach::Local
@@ -108,6 +109,11 @@ mod tests {
     fn a_link_stays_slow_until_it_proves_fast() {
         assert_eq!(reach(false, 0, &[(80, 3), (0, 0), (8, 10)]), Reach::Slow);
         assert_eq!(reach(false, 0, &[(80, 3), (0, 10)]), Reach::Lan);
-        assert_eq!(reach(true, 0, &[(80, 3), (9, 900)]), Reach::Local);
+        assert_eq!(reach(false, 0, &[(80, 3), (9, 900)]), Reach::Lan);
+    }
+
+    #[test]
+    fn an_overloaded_host_does_not_make_its_local_link_slow() {
+        assert_eq!(reach(true, 0, &[(80, 3)]), Reach::Local);
     }
 }

@@ -112,7 +112,7 @@ impl Routes {
         match reach {
             Reach::Local => _ = self.local.insert(node),
             Reach::Lan | Reach::DirectOnly => _ = self.local.remove(&node),
-            // Even a local link is slow on an overloaded host.
+            // Even a local link can begin with a long round trip on an overloaded host.
             Reach::Slow => {}
         }
     }
