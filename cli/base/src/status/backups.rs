@@ -7,9 +7,10 @@ use std::time::Duration;
 
 pub use client_admin::admin::{job_obstacle as obstacle, job_words, restore_words};
 use proto_cluster::cluster::{
-    ClusterStatus, FailureKind, JobWork, ReasonCode, VolumeInfo, short_id,
+    BackupJob, ClusterStatus, FailureKind, JobWork, ReasonCode, VolumeInfo, short_id,
 };
 use proto_cluster::level::FeatureLevel;
+use proto_cluster::wall_clock;
 use serde_json::json;
 
 use self::view::{BackupState, Repository, Standby, StandbyPhase};
@@ -321,11 +322,18 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         .iter()
         .filter_map(|it| Some((it.proven_age_ms?, &it.volume)))
         .max();
-    let running = view
+    let running: Vec<&BackupJob> = view
         .backups
         .active_jobs()
         .filter(|job| !matches!(job.work, JobWork::Follow { .. }))
-        .count();
+        .collect();
+    let times_left = running.iter().map(|job| time_left_ms(status, job));
+    let left = times_left
+        .collect::<Option<Vec<u64>>>()
+        .and_then(|times| times.into_iter().max())
+        .map_or(String::new(), |ms| {
+            format!(", {} left", span(ms.max(1_000)))
+        });
     let oldest = states
         .iter()
         .filter_map(|it| Some((it.age_ms?, &it.volume)))
@@ -352,7 +360,8 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
             .then(|| format!("{unproven} not proven restorable")),
         furthest
             .map(|(lag_ms, volume)| format!("greatest standby lag {} ({volume})", span(lag_ms))),
-        (running > 0).then(|| format!("{} in progress", count(running as u32, "job"))),
+        (!running.is_empty())
+            .then(|| format!("{} in progress{left}", count(running.len() as u32, "job"))),
     ];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
     if !parts.is_empty() {
@@ -371,6 +380,17 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     report.json("backups", json!(states));
     report.json("repositories", json!(repositories));
     report.json("standbys", json!(standbys));
+}
+
+/// At the job's average rate. `None` before its first progress, and while it is being retried.
+fn time_left_ms(status: &ClusterStatus, job: &BackupJob) -> Option<u64> {
+    let done = job.progress.done_bytes;
+    if done == 0 || obstacle(status, job).is_some() {
+        return None;
+    }
+    let left = job.progress.total_bytes.checked_sub(done)?;
+    let elapsed_ms = wall_clock::age_ms(status.now_unix_ms, job.created_unix_ms)?;
+    Some((elapsed_ms as f64 * left as f64 / done as f64) as u64)
 }
 
 #[cfg(test)]

@@ -143,6 +143,25 @@ fn a_long_first_backup_is_reported_only_if_it_fails() {
 }
 
 #[test]
+fn backups_show_their_time_left_only_if_all_have_advanced() {
+    let mut status = scheduled(None);
+    let starting = running(JobWork::Backup {
+        snapshots: vec![held(&status, 0)],
+        scheduled: true,
+        is_final: false,
+        keep_until_unix_ms: None,
+    });
+    let mut advanced = starting.clone();
+    advanced.created_unix_ms = status.now_unix_ms - 10_000;
+    advanced.progress.total_bytes = 400;
+    advanced.progress.done_bytes = 100;
+    status.view.backups.jobs.push(advanced);
+    assert!(summary(&status).contains("1 job in progress, 30 s left"));
+    status.view.backups.jobs.push(starting);
+    assert!(!summary(&status).contains("s left"));
+}
+
+#[test]
 fn a_superseded_primary_is_told_to_follow() {
     let mut status = scheduled(Some(0));
     status.view.backups.records[0].failure = Some(JobFailure {
