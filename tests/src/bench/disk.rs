@@ -220,8 +220,10 @@ impl Run<'_> {
                         "--time_based".into(),
                         format!("--runtime={}ms", options.time.as_millis()),
                     ];
+                    // That is every 8 MiB, after which md99 flushes cached writes too.
                     extra.extend(
-                        case.durable
+                        shape
+                            .writes()
                             .then(|| format!("--fdatasync={}", shape.queue_depth)),
                     );
                     rounds.push((case.name(), DISK.to_owned(), fio(&shape, &extra)?));
