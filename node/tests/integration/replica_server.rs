@@ -1,5 +1,6 @@
 //! The data plane as a whole: frames over TCP to replicas in files, through both disk engines.
 
+mod mirror_threads;
 mod snapshots;
 
 use std::cell::RefCell;
@@ -57,8 +58,8 @@ fn attach_id(epoch: u64, attach: u64) -> AttachId {
     }
 }
 
-async fn start_in(place: PoolPlace, engine: EngineKind, incarnation: u64) -> DataPlane {
-    let config = DataConfig {
+fn config(place: PoolPlace, engine: EngineKind, incarnation: u64) -> DataConfig {
+    DataConfig {
         listener: TcpListener::bind("127.0.0.1:0").unwrap(),
         cluster: ClusterId(id(1)),
         node: NodeId(1),
@@ -70,8 +71,13 @@ async fn start_in(place: PoolPlace, engine: EngineKind, incarnation: u64) -> Dat
         }],
         threads: Some(2),
         engine,
-    };
-    DataPlane::start(config).await.unwrap()
+    }
+}
+
+async fn start_in(place: PoolPlace, engine: EngineKind, incarnation: u64) -> DataPlane {
+    DataPlane::start(config(place, engine, incarnation))
+        .await
+        .unwrap()
 }
 
 async fn start(dir: &Path, engine: EngineKind) -> DataPlane {

@@ -319,7 +319,8 @@ impl Lab {
                 insecure: false,
                 advertise: None,
                 zone: None,
-                threads: None,
+                // Such a node uses its workers and mirror threads without being saturated.
+                threads: (storage && id.0 % 2 == 1).then_some(2),
                 metrics_listen: None,
                 tls: Some(self.tls_dir(&member.name)),
                 pools,

@@ -16,6 +16,7 @@ use proto_frame::frame::{
     recycle_checksums,
 };
 use proto_frame::runtime::dial;
+use proto_frame::runtime::wakeup::{LocalNotify, when_woken};
 use proto_frame::runtime::wire::{ReceiveError, Wire};
 use proto_tls::handshake::{Connected, HandshakeError};
 use proto_tls::tls::{Denied, Expect, Tls};
@@ -69,9 +70,7 @@ pub struct LinkQueue {
     /// The buffer that the heads of reads and writes share.
     heads: RefCell<BytesMut>,
     /// Wakes the task of each lane.
-    wake: [Notify; MAX_LANES],
-    /// A frame has woken the lane's task since its last send, so further frames need not.
-    is_woken: [Cell<bool>; MAX_LANES],
+    wake: [LocalNotify; MAX_LANES],
     /// The link has become busy enough for more lanes.
     busy: Notify,
 }
@@ -108,9 +107,7 @@ impl LinkQueue {
         if !self.up.get() {
             return;
         }
-        if let Some(lane) = self.lanes.borrow_mut().push(frame)
-            && !self.is_woken[lane].replace(true)
-        {
+        if let Some(lane) = self.lanes.borrow_mut().push(frame) {
             self.wake[lane].notify_one();
         }
     }
@@ -242,9 +239,9 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
                 events.up(config.node);
                 let error = tokio::select! {
                     biased;
-                    denied = tls.dismissed(&node) => LinkError::Dismissed(denied),
+                    denied = when_woken(tls.dismissed(&node)) => LinkError::Dismissed(denied),
                     Err(error) = serve(config.node, (0, wire), gauge, queue, events) => error,
-                    Err(error) = spread(config.node, &connect, queue, events) => error,
+                    Err(error) = when_woken(spread(config.node, &connect, queue, events)) => error,
                 };
                 queue.up.set(false);
                 has_gone_silent = matches!(error, LinkError::Silent(_));
@@ -342,7 +339,6 @@ async fn serve(
         if queue.lanes.borrow_mut().review(now) {
             queue.busy.notify_one();
         }
-        queue.is_woken[lane].set(false);
         queue
             .lanes
             .borrow_mut()

@@ -1,6 +1,7 @@
 //! The caller's side of an open volume: checks a request, applies back-pressure and awaits the
 //! result.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::rc::Rc;
@@ -206,7 +207,10 @@ impl VolumeHandle {
     pub async fn submit(&self, request: BlockRequest) -> Result<Vec<Bytes>, Error> {
         self.shared
             .submit(request, |submission| {
-                drop(self.thread.send(Message::Submit(submission)))
+                match LocalVolume::queue_here(&self.shared) {
+                    Some(queue) => queue.start(submission),
+                    None => drop(self.thread.send(Message::Submit(submission))),
+                }
             })
             .await
     }
@@ -289,7 +293,22 @@ pub struct LocalVolume {
     pub(super) queue: Rc<Queue>,
 }
 
+thread_local! {
+    /// The volume whose session this thread runs.
+    pub(super) static OWN_VOLUME: RefCell<Option<LocalVolume>> = const { RefCell::new(None) };
+}
+
 impl LocalVolume {
+    /// The volume's queue, if this is its thread. A request then needs no message.
+    fn queue_here(shared: &Arc<Shared>) -> Option<Rc<Queue>> {
+        OWN_VOLUME.with_borrow(|own| {
+            let own = own
+                .as_ref()
+                .filter(|own| Arc::ptr_eq(&own.shared, shared))?;
+            Some(own.queue.clone())
+        })
+    }
+
     /// Like [`VolumeHandle::submit`].
     ///
     /// # Errors

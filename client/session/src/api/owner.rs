@@ -16,7 +16,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
-use super::handle::{LocalVolume, Message, Shared, VolumeHandle};
+use super::handle::{LocalVolume, Message, OWN_VOLUME, Shared, VolumeHandle};
 use super::opening::{self, OpenRequest, Opened, Purpose};
 use super::queue::Queue;
 use super::{Client, Error};
@@ -111,7 +111,9 @@ async fn run(client: Client, request: OpenRequest, reply: OpenReply) {
         tasks: JoinSet::new(),
         want: Want::Open,
     };
+    OWN_VOLUME.set(Some(handles.local.clone()));
     let end = driver.run(&mut handles).await;
+    OWN_VOLUME.take();
     let Handles {
         lease,
         mut tasks,
@@ -180,23 +182,23 @@ impl SessionUser for Handles {
         }
         loop {
             tokio::select! {
-                            biased;
-                            Some(_) = self.tasks.join_next() => {}
-                            message = self.messages.recv() => match message {
-                                Some(Message::Submit(submission)) => self.local.queue.start(submission),
-                                Some(Message::Run(task)) => drop(self.tasks.spawn_local(task(self.local.clone()))),
-                                Some(Message::SetIncomplete(incomplete, reply)) => {
-                                    let control = self.control.clone();
-            let volume = self.lease.volume;
-            let epoch = self.lease.epoch;
-                                    self.tasks.spawn_local(async move {
-                                        let done = control.set_incomplete(volume, Some(epoch), incomplete).await;
-                                        drop(reply.send(done.map(drop).map_err(Error::from)));
-                                    });
-                                }
-                                Some(Message::Close) | None => break,
-                            },
-                        }
+                biased;
+                Some(_) = self.tasks.join_next() => {}
+                message = self.messages.recv() => match message {
+                    Some(Message::Submit(submission)) => self.local.queue.start(submission),
+                    Some(Message::Run(task)) => drop(self.tasks.spawn_local(task(self.local.clone()))),
+                    Some(Message::SetIncomplete(incomplete, reply)) => {
+                        let control = self.control.clone();
+                        let volume = self.lease.volume;
+                        let epoch = self.lease.epoch;
+                        self.tasks.spawn_local(async move {
+                            let done = control.set_incomplete(volume, Some(epoch), incomplete).await;
+                            drop(reply.send(done.map(drop).map_err(Error::from)));
+                        });
+                    }
+                    Some(Message::Close) | None => break,
+                },
+            }
         }
         self.want = Want::Nothing;
     }

@@ -12,9 +12,10 @@ use proto_frame::flow::{Heartbeat, KEEPALIVE_TAG};
 use proto_frame::frame::{
     Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, ReaderQuery, Reply, Request,
 };
+use proto_frame::runtime::wakeup::{LocalNotify, when_woken};
 use proto_frame::runtime::wire::{ReceiveError, Receiver, Sender};
 use proto_tls::tls::{Denied, Peer};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use super::now_ms;
 use super::presence::Presence;
@@ -23,6 +24,8 @@ use crate::replica::ConnId;
 
 /// Socket reads before the connection yields to other tasks.
 const READS_PER_TURN: usize = 4;
+/// A shorter read is not counted. It has drained the socket, so the task sleeps next anyway.
+const MIN_COUNTED_READ_BYTES: u64 = 8 << 10;
 /// The limit, in bytes, both for queued replies and for the payloads of requests in flight. At
 /// either limit, the connection stops reading requests.
 const MAX_QUEUED: usize = 32 << 20;
@@ -59,7 +62,7 @@ pub(super) struct Conn {
     /// Payload bytes of each large request in flight.
     large: RefCell<BTreeMap<RequestKey, usize>>,
     large_bytes: Cell<usize>,
-    wake: Notify,
+    wake: LocalNotify,
     closing: Cell<bool>,
     /// The replica behind each channel.
     pub(super) channels: RefCell<BTreeMap<u32, Rc<ReplicaCell>>>,
@@ -89,7 +92,7 @@ impl Conn {
             heartbeat: RefCell::default(),
             large: RefCell::default(),
             large_bytes: Cell::new(0),
-            wake: Notify::new(),
+            wake: LocalNotify::default(),
             closing: Cell::new(false),
             channels: RefCell::default(),
             read_replicas: RefCell::default(),
@@ -216,7 +219,7 @@ pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: Receiver, iden
     let trust = shard.trust();
     let end = tokio::select! {
         biased;
-        denied = trust.tls.dismissed(&identity) => End::Dismissed(denied),
+        denied = when_woken(trust.tls.dismissed(&identity)) => End::Dismissed(denied),
         Err(end) = run(&shard, &conn, incoming) => end,
     };
     let volume = conn.volume;
@@ -239,6 +242,7 @@ async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: Receiver) -> Result<I
     let mut reads = 0;
     let presence = Presence::new(conn.volume, &conn.name);
     while !conn.closing.get() {
+        let received_before = incoming.received();
         tokio::select! {
             biased;
             received = incoming.receive(FrameReader::request, &mut requests), if conn.may_read() => {
@@ -255,7 +259,7 @@ async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: Receiver) -> Result<I
                 if keepalive_due && !conn.sender.is_stalled() {
                     conn.signal(KEEPALIVE_TAG);
                 }
-                reads += 1;
+                reads += usize::from(incoming.received() - received_before >= MIN_COUNTED_READ_BYTES);
                 if reads == READS_PER_TURN {
                     reads = 0;
                     // Let the thread's other sockets and disks make progress.

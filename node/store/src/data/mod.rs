@@ -18,9 +18,9 @@
 //! - [`matcher`]: joins the headers and payloads of relayed writes; `forward`: sends payloads on to
 //!   other nodes.
 //!
-//! A volume's replicas and connections live on one thread. They need no locks, and a small request
-//! that the page cache can serve is answered in the wake-up that received it. Worker threads move
-//! the bytes of large requests.
+//! A volume's replicas and connections live on one thread. A small request that the page cache can
+//! serve is answered in the wake-up that received it. While that thread is saturated, mirror threads
+//! run its replicas, and worker threads move the bytes of large requests.
 
 #[doc(hidden)]
 pub mod budget;

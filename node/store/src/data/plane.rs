@@ -3,6 +3,7 @@
 mod conversion;
 mod rescue;
 mod sample;
+mod threads;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,16 +15,16 @@ use std::time::Duration;
 
 use proto_base::id::{ClusterId, Incarnation, MirrorId, NodeId, ReplicaId, VolumeId};
 use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
-use tokio::runtime::LocalOptions;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 #[doc(hidden)]
 pub use self::rescue::Need;
 pub use self::sample::DiskSample;
+use self::threads::ThreadWork;
 use super::budget::Rank;
 use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, PoolList, Purpose, blocking};
 pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
-use super::shard::{self, Command, Failed, How, ShardConfig, Sweeps};
+use super::shard::{Command, Failed, How, MirrorThread, ShardConfig, Sweeps};
 use super::shared_budget::Budgets;
 use super::{Trust, server, thread_of};
 use crate::lvm::Placed;
@@ -239,17 +240,19 @@ impl DataPlane {
         let cluster = config.cluster;
         let incarnation = config.incarnation;
         let engine = config.engine;
+        let spare_threads = if n > 1 { n } else { 0 };
+        let (mirror_threads, inboxes): (Vec<_>, Vec<_>) =
+            (0..spare_threads).map(|_| MirrorThread::new()).unzip();
         let shard_config = ShardConfig {
             cluster,
             trust: trust.clone(),
             incarnation,
-            engine,
+            mirror_threads,
             map_pages: map_pages() / n,
             sweeps: Sweeps::default(),
             budgets: Budgets::new(),
         };
-        let (threads, mut commands): (Vec<_>, Vec<_>) =
-            (0..n).map(|_| mpsc::channel(COMMANDS)).unzip();
+        let (threads, commands): (Vec<_>, Vec<_>) = (0..n).map(|_| mpsc::channel(COMMANDS)).unzip();
         let listener =
             tokio::net::TcpListener::from_std(config.listener).map_err(StartError::Listener)?;
         let accepting = server::start(listener, cluster, trust, threads.clone());
@@ -265,23 +268,19 @@ impl DataPlane {
             locks: Mutex::default(),
             opened: Mutex::default(),
         };
-        for (i, commands) in commands.drain(..).enumerate() {
-            let (started, start) = oneshot::channel();
+        for (i, commands) in commands.into_iter().enumerate() {
             let config = shard_config.clone();
             let stopped = stopped.clone();
-            let work = move || run_thread(config, commands, stopped, started);
-            let thread = std::thread::Builder::new()
-                .name(format!("md99-data-{i}"))
-                .spawn(work);
+            let work = ThreadWork::Data(Box::new(config), commands, stopped);
+            plane.spawn(format!("md99-data-{i}"), engine, work).await?;
+        }
+        // Dropping the plane after a failure waits for the mirror threads, and so for these handles.
+        drop(shard_config);
+        for (i, inbox) in inboxes.into_iter().enumerate() {
+            let work = ThreadWork::Mirror(inbox);
             plane
-                .handles
-                .lock()
-                .expect("not poisoned")
-                .push(thread.map_err(StartError::Thread)?);
-            match start.await {
-                Ok(started) => started?,
-                Err(_) => return Err(StartError::Thread(io::ErrorKind::Other.into())),
-            }
+                .spawn(format!("md99-mirror-{i}"), engine, work)
+                .await?;
         }
         Ok(plane)
     }
@@ -775,28 +774,4 @@ fn join(handle: JoinHandle<()>) {
     if handle.join().is_err() {
         tracing::error!("a data thread panicked");
     }
-}
-
-fn run_thread(
-    config: ShardConfig,
-    commands: mpsc::Receiver<Command>,
-    stopped: watch::Receiver<bool>,
-    started: oneshot::Sender<Result<(), StartError>>,
-) {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build_local(LocalOptions::default());
-    let runtime = match runtime {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            // The receiver reports the error.
-            let _ = started.send(Err(StartError::Thread(error)));
-            return;
-        }
-    };
-    runtime.block_on(async {
-        shard::run(config, commands, stopped, started).await;
-    });
-    // A hung disk must not keep the process from exiting.
-    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
 }

@@ -9,7 +9,8 @@
 //! - `fencing`: begins and ends attaches;
 //! - `logging`: runs the write log;
 //! - `recovery`: tells a gateway what it must compare after a crash;
-//! - `resize`: grows the replica.
+//! - `resize`: grows the replica;
+//! - `plain_reads`: spares reads the passes.
 
 mod completions;
 mod conversion;
@@ -18,6 +19,7 @@ mod fencing;
 mod folds;
 mod logging;
 mod metadata;
+mod plain_reads;
 mod recovery;
 mod resize;
 
@@ -60,6 +62,8 @@ pub struct ReplicaCore {
     now: u64,
     /// More inputs follow at once; see [`Self::plug`].
     plugged: bool,
+    /// Until this time, the passes have nothing to do unless an input gives them work.
+    settled_until: u64,
     /// The process is shutting down, so no background work starts.
     is_ending: bool,
     /// The superblock as stored, or as it will be once the pending metadata pass completes.
@@ -143,6 +147,7 @@ impl ReplicaCore {
             phase: Phase::Opening(Box::new(Opening::new())),
             now: 0,
             plugged: false,
+            settled_until: 0,
             is_ending: false,
             superblock,
             disk: Disk::new(
@@ -184,12 +189,15 @@ impl ReplicaCore {
     /// Whether an outstanding disk operation is a read for hashing, which the driver may run at
     /// lower priority.
     pub fn is_for_hashes(&self, op: OpId) -> bool {
-        let Some(Io::Op { op: id, .. }) = self.disk.purpose(op) else {
-            return false;
+        self.request_of(op) == Some(Kind::Hashes)
+    }
+
+    /// The kind of the request that an outstanding disk operation belongs to.
+    fn request_of(&self, op: OpId) -> Option<Kind> {
+        let Io::Op { op: id, .. } = self.disk.purpose(op)? else {
+            return None;
         };
-        self.requests
-            .get(*id)
-            .is_some_and(|op| op.state.kind == Kind::Hashes)
+        self.requests.get(*id).map(|op| op.state.kind)
     }
 
     /// The number of dirty regions and the number of suspect regions.
@@ -235,7 +243,11 @@ impl ReplicaCore {
     /// monotonic clock.
     pub fn step(&mut self, now_ms: u64, input: Input, out: &mut Vec<Output>) {
         self.now = self.now.max(now_ms);
+        let earlier_outputs = out.len();
+        let is_unplug = matches!(input, Input::Unplug);
+        let is_read = self.is_settled() && self.is_read(&input);
         if self.attaches.has_expired(self.now) {
+            self.settled_until = 0;
             self.end_attach(AttachEnd::LeaseOver, out);
         }
         match input {
@@ -283,7 +295,15 @@ impl ReplicaCore {
             }
             Input::Unplug => self.plugged = false,
         }
-        self.run_until_blocked(out);
+        let has_changed_nothing = match &out[earlier_outputs..] {
+            [] => is_unplug,
+            [output] => is_read && plain_reads::is_read_progress(output),
+            _ => false,
+        };
+        if !(has_changed_nothing && self.is_settled()) {
+            self.run_until_blocked(out);
+            self.note_settled();
+        }
     }
 
     /// Resumes requests and starts passes until all remaining work is waiting.
@@ -455,14 +475,10 @@ impl ReplicaCore {
                 self.dispose(op, Next::Reply(reply), out);
             }
         }
-        // An attach, a detach and a growth wait until no fold is left.
-        let must_drain = self.attaches.is_pending()
-            || self.attaches.detaching().is_some()
-            || self.growth.is_some();
         // A fold copies a version's checksum to the home, so the sweep also waits until the listed
         // checksums are adopted.
         if self.history.area.is_some()
-            && !must_drain
+            && !self.must_drain()
             && !self.is_ending
             && !self.unflushed.is_adopting()
         {
@@ -515,6 +531,11 @@ impl ReplicaCore {
                 self.run(Op { state, body }, out, Body::begin);
             }
         }
+    }
+
+    /// An attach, a detach and a growth wait until no request or fold is left.
+    fn must_drain(&self) -> bool {
+        self.attaches.is_pending() || self.attaches.detaching().is_some() || self.growth.is_some()
     }
 
     fn is_open(&self) -> bool {

@@ -22,6 +22,7 @@ pub struct BlockingEngine {
     /// One pool per device, so that a hung disk blocks only its own threads.
     pools: BTreeMap<u64, Arc<Pool>>,
     sink: Arc<Sink>,
+    in_flight: usize,
 }
 
 #[derive(Debug)]
@@ -58,6 +59,7 @@ impl BlockingEngine {
     }
 
     pub(super) fn submit(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
+        self.in_flight += 1;
         let pool = self.pools.entry(files.device()).or_insert_with(|| {
             Arc::new(Pool {
                 state: Mutex::default(),
@@ -84,7 +86,11 @@ impl BlockingEngine {
     }
 
     pub(super) fn reap(&mut self, into: &mut Vec<Finished>) {
-        into.append(&mut self.sink.finished.lock().expect("not poisoned"));
+        if self.in_flight > 0 {
+            let mut finished = self.sink.finished.lock().expect("not poisoned");
+            self.in_flight -= finished.len();
+            into.append(&mut finished);
+        }
     }
 }
 

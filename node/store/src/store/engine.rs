@@ -173,6 +173,12 @@ impl Engine {
         })
     }
 
+    /// From now on, all writes and syncs of a disk go to the backend.
+    pub(crate) fn forbid_inline_writes(&mut self) {
+        self.max_inline_write = 0;
+        self.disk = Disk::Several;
+    }
+
     /// A handle to [`wait`](EngineWaiter::wait) for this engine's completions.
     pub fn waiter(&self) -> EngineWaiter {
         match &self.backend {
@@ -386,6 +392,9 @@ impl Engine {
 
     /// Collects completed operations.
     pub fn reap(&mut self, into: &mut Vec<Finished>) {
+        if self.in_flight == 0 {
+            return;
+        }
         let before = into.len();
         match &mut self.backend {
             Backend::Blocking(blocking) => blocking.reap(into),

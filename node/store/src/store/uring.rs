@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use io_uring::{IoUring, cqueue, opcode, squeue, types};
+use io_uring::{IoUring, opcode, squeue, types};
 use rustc_hash::FxHashMap;
 use rustix::event::EventfdFlags;
 use rustix::fs::FallocateFlags;
@@ -311,19 +311,14 @@ impl UringEngine {
         self.threads.reap(into);
         let queued = self.ring.submission().len();
         loop {
-            let ended: Vec<(u32, i32)> = self
-                .ring
-                .completion()
-                .map(|e: cqueue::Entry| (e.user_data() as u32, e.result()))
-                .collect();
-            if ended.is_empty() {
+            let Some(entry) = self.ring.completion().next() else {
                 break;
-            }
-            for (slot, result) in ended {
-                self.ended(slot, result, into);
-            }
+            };
+            self.ended(entry.user_data() as u32, entry.result(), into);
         }
-        self.fill();
+        if !self.waiting.is_empty() {
+            self.fill();
+        }
         // Resubmitted and previously queued operations start now. New operations wait for the end
         // of their batch, so that they share one system call with the commit that the engine holds
         // back.

@@ -8,5 +8,6 @@ mod demand;
 pub mod dial;
 pub mod redirect;
 pub mod socket;
+pub mod wakeup;
 pub mod wire;
 pub mod workers;

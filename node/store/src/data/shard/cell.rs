@@ -7,14 +7,17 @@
 //! A failed open leads back to `Refused`, or to `Faulted` if it is retried. Every state can lead to
 //! `Closed`.
 
+mod lending;
+
 use std::cell::{Ref, RefCell, RefMut};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use proto_base::id::{AttachId, Incarnation};
 use proto_cluster::stats::ReplicaSample;
 use proto_frame::frame::Code;
 use tokio::sync::oneshot;
 
+pub(super) use self::lending::{CellKey, Lent};
 use super::appends::Appends;
 use super::command::{Failed, How, OpenWaiter};
 use super::counters::DiskCounters;
@@ -40,13 +43,26 @@ const PAUSE_RESET_MS: u64 = 120_000;
 /// A replica, shared by its thread, the channels that are attached to it, and its operations in
 /// flight.
 pub(in crate::data) struct ReplicaCell {
-    spec: ReplicaSpec,
+    shared: Arc<Shared>,
     inner: RefCell<Inner>,
-    counters: RefCell<DiskCounters>,
-    appends: RefCell<Appends>,
     sweeping: RefCell<Option<Sweeping>>,
+}
+
+/// The parts that a mirror thread uses too.
+struct Shared {
+    spec: ReplicaSpec,
+    counters: Mutex<DiskCounters>,
+    appends: Mutex<Appends>,
     intactness: Arc<Intactness>,
     budget: Arc<SharedBudget>,
+}
+
+/// One thread at a time steps a core. The lock lets the data thread inspect a core that it has lent.
+type Core = Arc<Mutex<ReplicaCore>>;
+
+/// None of a cell's locks is held during I/O.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no step of this replica has panicked")
 }
 
 struct Inner {
@@ -63,10 +79,10 @@ struct Inner {
 }
 
 enum State {
-    Opening(Box<ReplicaCore>),
-    Open(Box<ReplicaCore>),
+    Opening(Core),
+    Open(Core),
     Faulted {
-        core: Box<ReplicaCore>,
+        core: Core,
         reason: String,
         reopen_at_ms: u64,
     },
@@ -76,7 +92,11 @@ enum State {
 }
 
 impl State {
-    fn core(&mut self) -> Option<&mut ReplicaCore> {
+    fn core(&self) -> Option<MutexGuard<'_, ReplicaCore>> {
+        self.shared_core().map(|core| lock(core))
+    }
+
+    fn shared_core(&self) -> Option<&Core> {
         match self {
             Self::Opening(core) | Self::Open(core) | Self::Faulted { core, .. } => Some(core),
             Self::Refused(_) | Self::Closed => None,
@@ -135,8 +155,19 @@ impl Inner {
 impl ReplicaCell {
     /// A replica that refuses all requests until it is opened.
     pub(super) fn new(spec: ReplicaSpec, budget: Arc<SharedBudget>) -> Self {
+        let shared = Arc::new(Shared {
+            intactness: Intactness::new(spec.volume, spec.replica),
+            spec,
+            counters: Mutex::default(),
+            appends: Mutex::default(),
+            budget,
+        });
+        Self::sharing(shared, State::Refused("it has not been opened".to_owned()))
+    }
+
+    fn sharing(shared: Arc<Shared>, state: State) -> Self {
         let inner = Inner {
-            state: State::Refused("it has not been opened".to_owned()),
+            state,
             files: None,
             in_flight: 0,
             generation: 0,
@@ -145,24 +176,19 @@ impl ReplicaCell {
             reopen_pause_ms: MIN_REOPEN_PAUSE_MS,
             faulted_at_ms: 0,
         };
-        let intactness = Intactness::new(spec.volume, spec.replica);
         Self {
-            spec,
+            shared,
             inner: RefCell::new(inner),
-            counters: RefCell::default(),
-            appends: RefCell::default(),
             sweeping: RefCell::default(),
-            intactness,
-            budget,
         }
     }
 
-    pub(super) fn counters(&self) -> RefMut<'_, DiskCounters> {
-        self.counters.borrow_mut()
+    pub(super) fn counters(&self) -> MutexGuard<'_, DiskCounters> {
+        lock(&self.shared.counters)
     }
 
-    pub(super) fn appends(&self) -> RefMut<'_, Appends> {
-        self.appends.borrow_mut()
+    pub(super) fn appends(&self) -> MutexGuard<'_, Appends> {
+        lock(&self.shared.appends)
     }
 
     pub(super) fn sweeping(&self) -> RefMut<'_, Option<Sweeping>> {
@@ -170,11 +196,11 @@ impl ReplicaCell {
     }
 
     pub(super) fn budget(&self) -> &Arc<SharedBudget> {
-        &self.budget
+        &self.shared.budget
     }
 
     pub(super) fn spec(&self) -> &ReplicaSpec {
-        &self.spec
+        &self.shared.spec
     }
 
     pub(super) fn generation(&self) -> u64 {
@@ -238,7 +264,7 @@ impl ReplicaCell {
 
     pub(super) fn is_for_hashes(&self, op: OpId) -> bool {
         self.inner
-            .borrow_mut()
+            .borrow()
             .state
             .core()
             .is_some_and(|core| core.is_for_hashes(op))
@@ -246,33 +272,36 @@ impl ReplicaCell {
 
     pub(super) fn current_attach(&self) -> Option<AttachId> {
         self.inner
-            .borrow_mut()
+            .borrow()
             .state
             .core()
             .and_then(|core| core.current_attach())
     }
 
-    /// Passes an input to the core, if there is one.
-    pub(super) fn step(&self, input: Input, out: &mut Vec<Output>) {
-        let state = &mut self.inner.borrow_mut().state;
-        if let Some(core) = state.core() {
+    /// Passes an input to the core, if there is one. Returns whether any region may be suspect.
+    pub(super) fn step(&self, input: Input, out: &mut Vec<Output>) -> bool {
+        self.inner.borrow().state.core().is_none_or(|mut core| {
             core.step(now_ms(), input, out);
-        }
-        self.intactness
-            .set(matches!(state, State::Open(core) if core.dirty_regions().1 == 0));
+            core.dirty_regions().1 > 0
+        })
+    }
+
+    pub(super) fn publish_intactness(&self, has_suspects: bool) {
+        let is_open = matches!(self.inner.borrow().state, State::Open(_));
+        self.shared.intactness.set(is_open && !has_suspects);
     }
 
     /// See [`ReplicaCore::plug`].
     pub(super) fn plug(&self) -> bool {
         self.inner
-            .borrow_mut()
+            .borrow()
             .state
             .core()
-            .is_some_and(ReplicaCore::plug)
+            .is_some_and(|mut core| core.plug())
     }
 
     pub(super) fn set_cache_limit(&self, map_pages: usize) {
-        if let Some(core) = self.inner.borrow_mut().state.core() {
+        if let Some(mut core) = self.inner.borrow().state.core() {
             core.set_cache_limit(map_pages);
         }
     }
@@ -281,43 +310,43 @@ impl ReplicaCell {
     pub(super) fn history(&self) -> Option<HistoryStatus> {
         let inner = self.inner.borrow();
         if let State::Open(core) = &inner.state {
-            Some(core.history())
+            Some(lock(core).history())
         } else {
             None
         }
     }
 
     pub(super) fn convert(&self) {
-        if let State::Open(core) = &mut self.inner.borrow_mut().state {
-            core.convert_to_layout_7();
+        if let State::Open(core) = &self.inner.borrow().state {
+            lock(core).convert_to_layout_7();
         }
     }
 
     /// `None` unless the replica is open.
     pub(super) fn conversion_state(&self) -> Option<ConversionState> {
         match &self.inner.borrow().state {
-            State::Open(core) => Some(core.conversion_state()),
+            State::Open(core) => Some(lock(core).conversion_state()),
             _ => None,
         }
     }
 
     pub(super) fn folds(&self) -> Folds {
         match &self.inner.borrow().state {
-            State::Open(core) => core.folds(),
+            State::Open(core) => lock(core).folds(),
             _ => Folds::Idle,
         }
     }
 
     /// See [`ReplicaCore::limit_folds`].
     pub(super) fn limit_folds(&self, blocks: usize) {
-        if let Some(core) = self.inner.borrow_mut().state.core() {
+        if let Some(mut core) = self.inner.borrow().state.core() {
             core.limit_folds(blocks);
         }
     }
 
     /// See [`ReplicaCore::set_pool_share`].
     pub(super) fn set_pool_share(&self, share: Option<PoolShare>) {
-        if let Some(core) = self.inner.borrow_mut().state.core() {
+        if let Some(mut core) = self.inner.borrow().state.core() {
             core.set_pool_share(share);
         }
     }
@@ -348,7 +377,7 @@ impl ReplicaCell {
         incarnation: Incarnation,
         map_cache_pages: usize,
     ) -> Vec<Output> {
-        let spec = &self.spec;
+        let spec = &self.shared.spec;
         let ids = ReplicaIds {
             cluster: spec.cluster,
             volume: spec.volume,
@@ -386,12 +415,12 @@ impl ReplicaCell {
             "a replica restarted with disk operations in flight"
         );
         inner.generation += 1;
-        inner.state = State::Opening(Box::new(core));
+        inner.state = State::Opening(Arc::new(Mutex::new(core)));
         out
     }
 
     pub(super) fn opened(&self, report: &OpenReport) {
-        let spec = &self.spec;
+        let spec = &self.shared.spec;
         if let Some(copy) = report.repaired_superblock {
             tracing::warn!(volume = %spec.volume, replica = %spec.replica, copy, "superblock copy repaired");
         }
@@ -418,7 +447,7 @@ impl ReplicaCell {
     }
 
     pub(super) fn open_failed(&self, error: OpenError) {
-        let spec = &self.spec;
+        let spec = &self.shared.spec;
         tracing::warn!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool, %error,
             "replica can't be opened");
         if matches!(error, OpenError::Disk { .. }) {
@@ -441,10 +470,10 @@ impl ReplicaCell {
     /// written pages, so the next core must trust neither the journal nor the listed checksums (R2,
     /// R10).
     pub(super) fn faulted(&self, reason: FaultReason) {
-        self.intactness.set(false);
+        self.shared.intactness.set(false);
         self.core_files().end_cache_generation();
         let pause = self.inner.borrow_mut().retry_later(reason.to_string());
-        let spec = &self.spec;
+        let spec = &self.shared.spec;
         tracing::error!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool, %reason,
             reopen_in_ms = pause, "replica faulted");
     }
@@ -490,7 +519,7 @@ impl ReplicaCell {
     }
 
     pub(super) fn status(&self) -> ReplicaStatus {
-        let mut inner = self.inner.borrow_mut();
+        let inner = self.inner.borrow();
         let (dirty, suspect) = inner
             .state
             .core()
@@ -509,7 +538,7 @@ impl ReplicaCell {
             },
         };
         ReplicaStatus {
-            spec: self.spec.clone(),
+            spec: self.shared.spec.clone(),
             state,
             dirty_regions: dirty,
             suspect_regions: suspect,
@@ -550,13 +579,13 @@ impl ReplicaCell {
             ..
         } = &*self.inner.borrow()
         {
-            let history = core.history();
+            let history = lock(core).history();
             let reserved = if let ReplicaFiles::File(pair) = files {
                 pair.reserved_area_bytes()
             } else {
                 0
             };
-            sample.layout = core.layout_version().into();
+            sample.layout = lock(core).layout_version().into();
             sample.snapshot_bytes = history.used_bytes;
             sample.area_bytes = history.area_bytes.max(reserved);
             sample.area_full = history.is_full;
@@ -566,8 +595,8 @@ impl ReplicaCell {
     }
 
     pub(super) fn log(&self, notice: Notice) {
-        let volume = self.spec.volume;
-        let replica = self.spec.replica;
+        let volume = self.shared.spec.volume;
+        let replica = self.shared.spec.replica;
         match notice {
             Notice::Attached(attach) => tracing::info!(%volume, %replica, %attach, "attached"),
             Notice::AttachEnded { attach, why } => {

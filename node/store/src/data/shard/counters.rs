@@ -1,5 +1,4 @@
-//! Counts a replica's disk operations. The data thread owns the counters, so they need no atomics
-//! and no lock.
+//! Counts a replica's disk operations.
 //!
 //! The functions on a request's path are never inlined, so that `tests/bench/counters` can measure
 //! them.

@@ -12,6 +12,7 @@
 //! - `lanes`: the connections that form one link of a gateway;
 //! - `relay`: relayed writes;
 //! - `disk`: disk operations in flight;
+//! - `loans` and `mirror_thread`: further threads for the replicas of a busy volume;
 //! - `counters`: their statistics;
 //! - `appends`: where to allocate file space ahead of a growing log;
 //! - `growth`: growing the storage under a paused core;
@@ -26,6 +27,8 @@ mod counters;
 mod disk;
 mod growth;
 mod lanes;
+mod loans;
+mod mirror_thread;
 mod relay;
 mod replicas;
 mod sweeps;
@@ -40,6 +43,7 @@ use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
 use proto_frame::flow::COPYING_TAG;
 use proto_frame::frame::{Header, Kind, Reply, Request};
 use proto_frame::runtime::busy_poll;
+use proto_frame::runtime::wakeup::LocalNotify;
 use proto_frame::runtime::wire::Wire;
 use proto_tls::tls::Peer;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -49,6 +53,8 @@ use self::command::OpenWaiter;
 pub(super) use self::command::{Command, Failed, Hello, How};
 use self::connections::Connections;
 use self::disk::DiskQueue;
+use self::loans::Loans;
+pub(super) use self::mirror_thread::{Inbox, MirrorThread};
 use self::replicas::Replicas;
 pub(super) use self::sweeps::Sweeps;
 use super::budget::is_foreground;
@@ -56,11 +62,11 @@ use super::channel::{self, Conn, RequestKey};
 use super::forward::Forwarders;
 use super::matcher::Matcher;
 use super::peer::Peers;
-use super::plane::{ReplicaSpec, StartError};
+use super::plane::ReplicaSpec;
 use super::shared_budget::Budgets;
 use super::{Trust, now_ms};
-use crate::replica::{CopyError, CopyToken, DiskIo, FileKind, FileLengths, Input, Output};
-use crate::store::{Engine, EngineKind, ReplicaFiles};
+use crate::replica::{ConnId, CopyError, CopyToken, DiskIo, FileKind, FileLengths, Input, Output};
+use crate::store::{Engine, EngineWaiter, ReplicaFiles};
 
 /// The interval of the cores' timer ticks.
 const TICK: Duration = Duration::from_millis(500);
@@ -71,6 +77,8 @@ const RELEASE_TICKS: u32 = 2;
 const LIVENESS_INTERVAL_MS: u64 = 400;
 /// How long a shutdown waits for requests in flight and for the final syncs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// A lent replica may be waiting for LVM, so the final flushes begin after this time in any case.
+const LOAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time slice for hashing.
 const BACKGROUND_TURN: Duration = Duration::from_micros(100);
 /// A slice for hashing lasts at least the time since the previous one divided by this. Without that
@@ -90,7 +98,7 @@ pub(super) struct ShardConfig {
     pub(super) cluster: ClusterId,
     pub(super) trust: Trust,
     pub(super) incarnation: Incarnation,
-    pub(super) engine: EngineKind,
+    pub(super) mirror_threads: Vec<MirrorThread>,
     /// Block-map pages that the thread's replicas may cache together.
     pub(super) map_pages: usize,
     pub(super) sweeps: Sweeps,
@@ -111,6 +119,7 @@ struct Thread {
     replicas: Replicas,
     conns: Connections,
     disk: DiskQueue,
+    loans: Loans,
     peers: Peers,
     matcher: Matcher,
     forwarders: Forwarders,
@@ -119,7 +128,9 @@ struct Thread {
     /// The cores that have had an input in this batch.
     plugged: Vec<Rc<ReplicaCell>>,
     /// Wakes the task that ends a batch of requests.
-    batch_begun: Rc<Notify>,
+    batch_begun: Rc<LocalNotify>,
+    /// The connection that the last requests arrived on.
+    last_conn: Option<ConnId>,
     ticks: u32,
 }
 
@@ -128,23 +139,17 @@ pub(super) async fn run(
     config: ShardConfig,
     mut commands: mpsc::Receiver<Command>,
     mut stopped: watch::Receiver<bool>,
-    started: oneshot::Sender<Result<(), StartError>>,
+    engine: Engine,
 ) {
-    let engine = match Engine::start(config.engine) {
-        Ok(engine) => engine,
-        Err(error) => {
-            // The receiver reports the error.
-            let _ = started.send(Err(StartError::Engine(error)));
-            return;
-        }
-    };
+    let (report_sender, reports) = mpsc::unbounded_channel();
     let waiter = engine.waiter();
     let background_due = Rc::new(Notify::new());
-    let batch_begun = Rc::new(Notify::new());
+    let batch_begun = Rc::new(LocalNotify::default());
     let shard = Shard(Rc::new_cyclic(|me| {
         RefCell::new(Thread {
             me: me.clone(),
             replicas: Replicas::new(config.map_pages, config.budgets.clone()),
+            loans: Loans::new(config.mirror_threads.clone(), report_sender),
             config,
             conns: Connections::default(),
             disk: DiskQueue::new(engine, background_due.clone()),
@@ -154,16 +159,14 @@ pub(super) async fn run(
             out: Vec::new(),
             plugged: Vec::new(),
             batch_begun: batch_begun.clone(),
+            last_conn: None,
             ticks: 0,
         })
     }));
     let disks = shard.clone();
     tokio::task::spawn_local(async move {
         loop {
-            if let Err(error) = waiter.wait().await {
-                tracing::error!(%error, "cannot wait for disk completions");
-                tokio::time::sleep(TICK).await;
-            }
+            await_completions(&waiter).await;
             disks.with(Thread::pump);
             busy_poll::answered();
         }
@@ -171,7 +174,7 @@ pub(super) async fn run(
     tokio::task::spawn_local(shard.clone().end_batches(batch_begun));
     tokio::task::spawn_local(shard.clone().run_background(background_due));
     tokio::task::spawn_local(busy_poll::run());
-    let _ = started.send(Ok(()));
+    tokio::task::spawn_local(shard.clone().take_reports(reports));
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -183,6 +186,13 @@ pub(super) async fn run(
             _ = stopped.changed() => return shard.shutdown().await,
             _ = tick.tick(), if !shard.with(|thread| thread.replicas.is_empty()) => shard.with(Thread::tick),
         }
+    }
+}
+
+async fn await_completions(waiter: &EngineWaiter) {
+    if let Err(error) = waiter.wait().await {
+        tracing::error!(%error, "cannot wait for disk completions");
+        tokio::time::sleep(TICK).await;
     }
 }
 
@@ -216,10 +226,18 @@ impl Shard {
             } else if requests.is_empty() {
                 return;
             }
+            // A single read from the only active connection has nothing to share a batch with.
+            let is_alone = thread.last_conn.replace(via.id) == Some(via.id)
+                && matches!(&requests[..], [(header, _)] if header.kind == Kind::Read);
+            thread.loans.on_requests(work);
             for (header, request) in requests.drain(..) {
                 thread.request(now, conn, via, &header, request);
             }
-            thread.batch_begun.notify_one();
+            if is_alone {
+                thread.pump();
+            } else {
+                thread.batch_begun.notify_one();
+            }
             if work > 0 {
                 busy_poll::asked(work as u32);
             }
@@ -228,7 +246,7 @@ impl Shard {
 
     /// The runtime queues this task behind the connections that were ready together, so their
     /// requests form one batch.
-    async fn end_batches(self, begun: Rc<Notify>) {
+    async fn end_batches(self, begun: Rc<LocalNotify>) {
         loop {
             begun.notified().await;
             self.with(Thread::pump);
@@ -318,7 +336,10 @@ impl Shard {
             }
             thread.pump();
         });
-        self.wait_until(DiskQueue::is_idle_except_for_areas).await;
+        let returned = self.wait_until(|thread| thread.loans.is_empty());
+        let _ = tokio::time::timeout(LOAN_DRAIN_TIMEOUT, returned).await;
+        self.wait_until(|thread| thread.disk.is_idle_except_for_areas())
+            .await;
         // Acknowledged writes must survive even if all hosts, including the gateway's, are being
         // shut down.
         self.with(|thread| {
@@ -327,7 +348,8 @@ impl Shard {
             }
             thread.pump();
         });
-        self.wait_until(DiskQueue::is_idle).await;
+        self.wait_until(|thread| thread.disk.is_idle() && thread.loans.is_empty())
+            .await;
         // Acknowledged writes are durable by now. This writes the rest, so that the next start
         // finds no writeback error.
         let files = self.open_files();
@@ -335,8 +357,8 @@ impl Shard {
         let _ = tokio::task::spawn_blocking(move || files.iter().for_each(final_sync)).await;
     }
 
-    async fn wait_until(&self, is_done: fn(&DiskQueue) -> bool) {
-        while !self.with(|thread| is_done(&thread.disk)) {
+    async fn wait_until(&self, is_done: fn(&Thread) -> bool) {
+        while !self.with(|thread| is_done(thread)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
             self.with(Thread::pump);
         }
@@ -376,6 +398,7 @@ impl Thread {
 
     /// Processes completions until the thread would have to wait.
     fn pump(&mut self) {
+        self.loans.send();
         loop {
             while let Some(cell) = self.plugged.pop() {
                 self.input(&cell, Input::Unplug);
@@ -456,6 +479,7 @@ impl Thread {
                     self.conns.on_request(via, header);
                     if is_foreground(&request) {
                         cell.budget().on_foreground(now);
+                        self.consider_loan(conn.id, &cell);
                     } else if matches!(kind, Kind::Turn | Kind::EndTurn | Kind::ReadSnapshot) {
                         return self.turn_request(conn, cell, header, request);
                     }
@@ -494,11 +518,15 @@ impl Thread {
     }
 
     fn input(&mut self, cell: &Rc<ReplicaCell>, input: Input) {
+        if self.loans.has(cell) {
+            return self.pass_on(cell, input);
+        }
         if matches!(input, Input::Request { .. } | Input::DiskDone { .. }) && cell.plug() {
             self.plugged.push(cell.clone());
         }
         let mut out = std::mem::take(&mut self.out);
-        cell.step(input, &mut out);
+        let has_suspects = cell.step(input, &mut out);
+        cell.publish_intactness(has_suspects);
         self.execute(cell, &mut out);
         self.out = out;
         self.follow_folds(cell);
@@ -712,6 +740,10 @@ impl Thread {
             return;
         };
         cell.begin_close(done);
+        if self.loans.has(&cell) {
+            // The mirror thread learns of the close with its next input.
+            self.pass_on(&cell, Input::Ending);
+        }
         // Requests in flight will get no reply, so their connections are closed. Nothing waits for
         // an idle replica that has left its mirror, and closing would evict the volume's other
         // replicas on this node.
