@@ -11,8 +11,9 @@ use proto_frame::frame::{Kind, Request};
 /// A disk is busy for this long after a request. That outlasts a slow sync, during which a
 /// synchronous writer sends nothing.
 const BUSY_MS: u64 = 200;
-/// Turns in progress on one disk. Further ones wait.
-pub const MAX_TURNS: usize = 8;
+/// Turns in progress on one disk. Further ones wait. A mirror holds up to eight, and runs only half
+/// of them at a time.
+pub const MAX_TURNS: usize = 16;
 /// A turn no longer counts after this time, because its gateway may have stopped.
 pub(super) const EXPIRY_MS: u64 = 1_000;
 /// The most that a turn is charged, and so the source of the guaranteed rate. A longer turn has
