@@ -21,8 +21,9 @@ export function h(selector, ...parts) {
   element.classList.add(...classes.filter(Boolean));
   /** @param {Attributes | Child} part */
   const add = (part) => {
-    if (part === null || part === undefined || part === false) return;
-    if (Array.isArray(part)) part.forEach(add);
+    // An absent child keeps its place. Otherwise `patch` would replace its later siblings when it appears.
+    if (part === null || part === undefined || part === false) element.append(document.createComment(""));
+    else if (Array.isArray(part)) part.forEach(add);
     else if (part instanceof Node) element.append(part);
     else if (typeof part !== "object") element.append(String(part));
     else {
