@@ -628,7 +628,9 @@ impl Mirror {
             let activity = Activity {
                 closing: self.phase.is_closing(),
                 last_request_at: self.foreground.last_request_at(),
-                is_equalising: |region| self.equaliser.is_running(region),
+                is_equalising: |region| {
+                    self.equaliser.is_running(region) || self.equaliser.rescues().contains(&region)
+                },
             };
             self.dirty.start_clear(
                 step,
@@ -1210,7 +1212,8 @@ impl Mirror {
         }
         // Dirty bits that R6 allows to be cleared are cleared first.
         let all_in_sync = self.set.live_members(&self.replicas) == self.replicas.all();
-        if !self.dirty.is_empty() && all_in_sync && self.reconciler.is_done() {
+        let is_clearable = |region| !self.equaliser.rescues().contains(&region);
+        if self.dirty.iter().any(is_clearable) && all_in_sync && self.reconciler.is_done() {
             return;
         }
         for slot in self.replicas.live().iter() {

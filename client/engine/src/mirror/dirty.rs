@@ -141,7 +141,7 @@ pub struct Activity<F> {
     pub closing: bool,
     /// When the volume last had a request in progress.
     pub last_request_at: u64,
-    /// Whether a region is being equalised or compared.
+    /// Whether a region is being equalised or compared, or awaits its repair from a last good copy.
     pub is_equalising: F,
 }
 

@@ -58,6 +58,16 @@ fn no_seed_loses_or_mixes_data() {
     );
 }
 
+/// A full disk tears blocks on the only member. The volume closes after a replica has returned with
+/// their last good copies, and before their repair.
+#[test]
+fn a_close_keeps_a_region_dirty_until_its_last_good_copy_has_spread() {
+    let total = run(vec![20_270_101_217], |seed| {
+        Setup::drawn(seed, 5_000, &[]).with_drawn_network(true)
+    });
+    assert!(total.joins > 0, "{total:?}");
+}
+
 #[test]
 fn members_join_and_leave_under_faults() {
     let total = run((1..=12).collect(), |seed| {

@@ -1,7 +1,7 @@
 //! Starts runs as the scheduler, the throttle and the disks' budgets allow, and passes their
 //! results to the other parts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto_base::id::RegionIndex;
 use proto_base::limits::BLOCK_SIZE;
@@ -344,6 +344,11 @@ impl Equaliser {
 
     pub fn set_used_blocks(&mut self, blocks: u64) {
         self.used_blocks = blocks;
+    }
+
+    /// The regions in which a new member has the last good copy of a block.
+    pub fn rescues(&self) -> &BTreeSet<RegionIndex> {
+        self.scheduler.rescues()
     }
 
     fn region_bytes(&self, region: RegionIndex) -> u64 {

@@ -39,6 +39,9 @@ pub struct Scheduler {
     repairs: BTreeSet<RegionIndex>,
     /// Regions in which a joining replica has a good copy of a block that is bad on every member.
     last_copies: BTreeSet<RegionIndex>,
+    /// Those whose replica has become a member, until it has repaired the others. They stay dirty,
+    /// so that a later session finds them (R6).
+    rescues: BTreeSet<RegionIndex>,
     compares: VecDeque<CompareRequest>,
     retry_at: BTreeMap<RegionIndex, u64>,
     /// Regions in which a join is delayed by a block that is bad on every member, with the number
@@ -66,7 +69,12 @@ impl Scheduler {
 
     /// A replica has become a member, so its last good copies can now repair the others.
     pub fn on_new_member(&mut self) {
+        self.rescues.extend(&self.last_copies);
         self.repairs.append(&mut self.last_copies);
+    }
+
+    pub fn rescues(&self) -> &BTreeSet<RegionIndex> {
+        &self.rescues
     }
 
     /// The mirror reopens, and its compare requests will be queued again.
@@ -115,6 +123,7 @@ impl Scheduler {
 
     pub fn on_repaired(&mut self, region: RegionIndex) {
         self.repairs.remove(&region);
+        self.rescues.remove(&region);
     }
 
     /// Whether a block that is bad on every member may delay a join in `region` once more.
