@@ -289,7 +289,11 @@ impl Run<'_> {
             .iter()
             .filter_map(|peer| Some(format!("{:.1} × {peer}", own / rate(peer)?)))
             .collect();
+        let ceph = rate(CEPH);
         self.line(case.figure, by, own, unit, bound, case.limits);
+        if let Some(line) = self.results.lines.last_mut() {
+            line.ceph = ceph;
+        }
         self.note(notes.join("; "));
     }
 

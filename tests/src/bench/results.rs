@@ -51,6 +51,8 @@ pub struct Line {
     pub unit: &'static str,
     /// The reference's value, if it was measured.
     pub bound: Option<f64>,
+    /// Ceph's value, if it was measured too.
+    pub ceph: Option<f64>,
     /// The minimum acceptable ratio, or the maximum value for [`By::AtMost`].
     pub floor: f64,
     /// The desired ratio or value.
@@ -113,7 +115,7 @@ impl Line {
         let bound = match (self.by, self.bound) {
             (By::AtMost, _) => "at most".into(),
             (_, None) => format!("{of}: not measured"),
-            (_, Some(bound)) => format!("{} {of}", number(bound)),
+            (_, Some(bound)) => format!("{of}: {}", number(bound)),
         };
         let ratio = match self.by {
             By::AtMost => "-".into(),
@@ -244,16 +246,20 @@ impl Results {
             kernel,
             ..
         } = &about.machine;
-        let mut ratios =
-            String::from("| figure | md99 | bound | ratio | note |\n|---|---|---|---|---|\n");
-        let mut values = String::from("| figure | md99 | note |\n|---|---|---|\n");
+        let mut ratios = String::from(
+            "| Load | md99 | Reference | Ratio | Ratio to Ceph |\n|---|---|---|---|---|\n",
+        );
+        let mut values = String::from("| Figure | md99 |\n|---|---|\n");
         for line in &self.lines {
-            let [figure, value, bound, ratio, _, _, _, note] = line.cells();
+            let [figure, value, bound, ratio, ..] = line.cells();
+            let to_ceph = line
+                .ceph
+                .map_or(String::new(), |ceph| format!("{:.1}", line.value / ceph));
             let _ = match line.by {
-                By::AtMost => writeln!(values, "| {figure} | {value} | {note} |"),
+                By::AtMost => writeln!(values, "| {figure} | {value} |"),
                 _ => writeln!(
                     ratios,
-                    "| {figure} | {value} | {bound} | {ratio} | {note} |"
+                    "| {figure} | {value} | {bound} | {ratio} | {to_ceph} |"
                 ),
             };
         }
@@ -421,6 +427,7 @@ mod tests {
             value,
             unit: "IOPS",
             bound,
+            ceph: None,
             floor: 0.5,
             goal: 0.8,
             note: String::new(),

@@ -256,6 +256,7 @@ impl Run<'_> {
             bound,
             floor,
             goal,
+            ceph: None,
             note: String::new(),
         });
     }

@@ -111,12 +111,10 @@ fn main() -> ExitCode {
     }
     let parameters = format!(
         "Three replicas, five mirrors, TLS between all daemons, one iSCSI session; Ceph runs behind tgtd; \
-         {} rounds of {} s on {} MiB; the disk holds {}, and tmpfs {}.",
+         {} rounds of {} s on {} MiB.",
         options.rounds,
         options.time.as_secs_f64(),
         options.region >> 20,
-        options.disk.display(),
-        options.memory.display(),
     );
     let mut about = About::look(parameters);
     let runtime = tokio::runtime::Builder::new_multi_thread()
