@@ -70,6 +70,16 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        title: "Share files over NFS",
+        commands: &[
+            "create-share",
+            "list-shares",
+            "set-share",
+            "unshare-volume",
+            "shares",
+        ],
+    },
+    Group {
         title: "Take snapshots, and use them",
         commands: &[
             "create-snapshot",
@@ -227,6 +237,7 @@ const UNCHANGING: &[&str] = &[
     "list-volumes",
     "show-volume",
     "list-trash",
+    "list-shares",
     "list-snapshots",
     "list-changes",
     "list-schedules",
@@ -256,6 +267,7 @@ const UNCHANGING: &[&str] = &[
     "dev ps",
     "node",
     "gateway",
+    "shares",
     "csi",
     "demo",
 ];

@@ -78,6 +78,8 @@ enum Command {
     Node(daemon::DaemonArgs),
     /// Run a gateway (a daemon)
     Gateway(daemon::DaemonArgs),
+    /// Run the NFS servers of a gateway's shares (a daemon)
+    Shares(commands::share_agent::AgentArgs),
     /// Run the Kubernetes CSI driver (a daemon)
     Csi(Box<commands::csi::CsiArgs>),
     /// Exit 0 if the CSI driver answers, for its pod's probes
@@ -164,6 +166,8 @@ enum Command {
     ReadReplicas(commands::recovery::ReadReplicasArgs),
     #[command(flatten)]
     Access(commands::access::Verb),
+    #[command(flatten)]
+    Sharing(commands::volume::shares::Verb),
     #[command(flatten)]
     Healing(commands::healing::Verb),
     #[command(flatten)]
@@ -254,14 +258,17 @@ pub fn main() -> ExitCode {
             return output::finish(Ok(()));
         }
     };
-    let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
+    let daemon = matches!(
+        cli.command,
+        Command::Node(_) | Command::Gateway(_) | Command::Shares(_)
+    );
     let is_verbose = daemon
         || matches!(
             cli.command,
             Command::Csi(_) | Command::KubernetesStorage(_) | Command::KubernetesManager(_)
         );
     let outcome = log::init(cli.log.as_deref(), cli.log_format, is_verbose).and_then(|()| {
-        if matches!(cli.command, Command::Gateway(_)) {
+        if matches!(cli.command, Command::Gateway(_) | Command::Shares(_)) {
             // Threads inherit the flag. The gateway reports a failure once it has accepted its
             // configuration.
             let _ = rustix::process::configure_io_flusher_behavior(true);
@@ -307,6 +314,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Dev(args) => cli_dev::run_dev(args),
         Command::Node(args) => Box::pin(commands::node::daemon(config, args)),
         Command::Gateway(args) => Box::pin(commands::gateway::daemon(config, args)),
+        Command::Shares(args) => Box::pin(commands::share_agent::daemon(config, args)),
         Command::Csi(args) => Box::pin(commands::csi::run(*args)),
         Command::CsiProbe(args) => Box::pin(commands::csi::probe(args)),
         Command::KubernetesStorage(args) => Box::pin(setup::kubernetes::run(*args)),
@@ -352,6 +360,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
             Box::pin(async move { commands::recovery::read_replicas(&args).await })
         }
         Command::Access(verb) => Box::pin(commands::access::run(config, verb)),
+        Command::Sharing(verb) => Box::pin(commands::volume::shares::run(config, verb)),
         Command::Healing(verb) => Box::pin(commands::healing::run(config, verb)),
         Command::Membership(verb) => Box::pin(commands::membership::run(config, verb)),
         Command::Security(verb) => Box::pin(commands::security::run(config, verb)),

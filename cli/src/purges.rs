@@ -19,6 +19,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const COMMANDS: &[&str] = &[
     "backup-volume",
     "clone-volume",
+    "create-share",
     "create-snapshot",
     "create-volume",
     "demote-volume",

@@ -239,3 +239,19 @@ tests:
           - {labels: '{alertname="Md99VerificationFailing"}', value: 1}
           - {labels: '{alertname="Md99RestoreDrillFailing",volume="bad"}', value: 1}
           - {labels: '{alertname="Md99BackupUnproven",volume="bad"}', value: 1}
+
+  - name: a share that stays down or fills raises an alert, and a failover does not
+    interval: 1m
+    input_series:
+      - {series: 'md99_share_served{volume="down"}', values: 0x10}
+      - {series: 'md99_share_served{volume="good"}', values: 1x9 0}
+      - {series: 'md99_share_size_bytes{volume="full"}', values: 100x10}
+      - {series: 'md99_share_used_bytes{volume="full"}', values: 96x10}
+      - {series: 'md99_share_size_bytes{volume="good"}', values: 100x10}
+      - {series: 'md99_share_used_bytes{volume="good"}', values: 90x10}
+    promql_expr_test:
+      - expr: count by (alertname, volume) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="Md99ShareNotServed",volume="down"}', value: 1}
+          - {labels: '{alertname="Md99ShareNearlyFull",volume="full"}', value: 1}

@@ -80,6 +80,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Requests to volume {{ $labels.volume }} fail. `cluster status` shows the cause."
+      - alert: Md99ShareNotServed
+        expr: max by (cluster, volume) (md99_share_served) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Share {{ $labels.volume }} does not answer its clients. `cluster list-shares` shows the cause."
+      - alert: Md99ShareNearlyFull
+        expr: max by (cluster, volume) (md99_share_used_bytes / md99_share_size_bytes) > 0.95
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Share {{ $labels.volume }} is nearly full. Delete files, or run `cluster resize-volume`."
       - alert: Md99VolumeDegraded
         expr: max by (cluster, volume) (md99_volume_replicas - md99_volume_replicas_in_sync) > 0
         for: 5m

@@ -52,6 +52,10 @@ function snapshot() {
       replicas: 3, state: !hasQuorum ? "unknown" : isSound ? "healthy" : "degraded", gateway: "gateway-1", io: io(3000 * noise(index + 1), second),
       classes: ["ssd"], backups: index % 2 ? [] : [{ repository: "offsite", unix_ms: now - now % 3_600_000, problem: null }],
       used_bytes: 40 * GIB * noise(index + 3),
+      share: index % 4 === 2 ? {
+        state: "served", addresses: [`10.0.1.${index % 250}:2049`], port: 2049, allow: ["10.0.0.0/16"], trust_root: false,
+        clients: 3, size_bytes: 2 ** 36, used_bytes: 2 ** 34, reason: null,
+      } : null,
       claim: index % 4 ? null : `default/data-${index + 1}`, p99_latency_us: 1900, queue_depth: 12, mirrors, findings: isSound ? [] : findings,
       snapshots: index % 2 ? { count: 0, damaged: 0, bytes: 0, origin: null, schedule: null } : {
         count: 48, damaged: 0, bytes: 9 * GIB * noise(index + 2), origin: null,

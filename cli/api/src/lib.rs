@@ -25,6 +25,7 @@ pub mod pools;
 pub mod problem;
 pub mod repositories;
 pub mod schedules;
+pub mod shares;
 pub mod snapshots;
 pub mod standbys;
 pub mod tokens;

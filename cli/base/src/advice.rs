@@ -86,7 +86,9 @@ pub fn words(step: &NextStep) -> String {
         StartGateway => {
             "start one (`cluster list-gateways` shows them), name one with --gateway, or pass --no-export".into()
         }
-        StartSecondGateway => "start another one (`cluster list-gateways` shows them), or leave out --ha".into(),
+        StartSecondGateway => {
+            "start another one (`cluster list-gateways` shows them), or leave out --ha; a share needs --no-ha".into()
+        }
         NameGateway => {
             "run the command on a remote gateway's host, name one with --gateway, or pass --no-export".into()
         }

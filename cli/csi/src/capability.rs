@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use proto_cluster::cluster::MIN_SHARE_BYTES;
 use tonic::Status;
 
 use crate::calls::missing;
@@ -45,6 +46,18 @@ pub enum Access {
         kind: Option<FileSystem>,
         flags: Vec<String>,
     },
+}
+
+impl Access {
+    fn is_xfs(&self) -> bool {
+        matches!(
+            self,
+            Self::Mount {
+                kind: Some(FileSystem::Xfs),
+                ..
+            }
+        )
+    }
 }
 
 /// A capability that the driver supports.
@@ -122,11 +135,34 @@ impl Capability {
             Mode::MultiNodeSingleWriter => Err(Status::invalid_argument(
                 "one writer with readers on other workers is not supported",
             )),
-            Mode::MultiNodeMultiWriter if access != Access::Block => Err(Status::invalid_argument(
-                "writers on several workers would corrupt a file system; use ReadWriteOnce, or volumeMode: Block",
+            Mode::MultiNodeMultiWriter if access.is_xfs() => Err(Status::invalid_argument(
+                "a ReadWriteMany file system is a share, which holds ext4; use a class with that fsType",
             )),
             mode => Ok(Self { access, mode }),
         }
+    }
+
+    pub fn needs_share(&self) -> bool {
+        self.mode == Mode::MultiNodeMultiWriter && self.access != Access::Block
+    }
+
+    pub fn check_for_share(&self, volume: &str) -> Answer {
+        if self.access == Access::Block || self.access.is_xfs() {
+            return Err(Status::invalid_argument(format!(
+                "volume {volume} is a share; use volumeMode: Filesystem with ext4"
+            )));
+        }
+        Ok(())
+    }
+
+    pub fn check_for_block_volume(&self, volume: &str) -> Answer {
+        if self.needs_share() {
+            return Err(Status::failed_precondition(format!(
+                "volume {volume} is not a share, so writers on several workers would corrupt its file system; use \
+                 ReadWriteOnce, or copy the files to a new ReadWriteMany claim"
+            )));
+        }
+        Ok(())
     }
 
     pub fn is_read_only(&self) -> bool {
@@ -164,6 +200,7 @@ impl Capability {
                 kind: Some(FileSystem::Xfs),
                 ..
             } => 300 << 20,
+            Access::Mount { .. } if self.needs_share() => MIN_SHARE_BYTES,
             Access::Mount { .. } => 16 << 20,
         }
     }

@@ -30,6 +30,9 @@ pub const FOR_CLONE: &str = "csi/for-clone";
 /// The start of a key that ends with a digest of an admitted initiator's name. The value is its
 /// worker's name.
 pub const WORKER_PREFIX: &str = "csi/worker.";
+/// The start of a key that ends with a digest of the name of a share's worker. The value has that
+/// worker's addresses.
+pub const CLIENT_PREFIX: &str = "csi/nfs.";
 pub const CLAIM: &str = "kubernetes.io/claim";
 pub const NAMESPACE: &str = "kubernetes.io/namespace";
 

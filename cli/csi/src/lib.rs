@@ -3,7 +3,7 @@
 //! The controller service turns calls into requests to the REST API. The node service drives the
 //! worker's kernel initiator and its mounts. Neither keeps any state: the controller's is in
 //! labels, and the node's is in the kernel. A restart therefore interrupts no I/O, and repeating a
-//! call completes it.
+//! call completes it. Only the I/O of shares passes through the node service, and waits for it.
 //!
 //! | Module | Job |
 //! |---|---|
@@ -15,7 +15,7 @@
 //! | `kubernetes`, `events` | The client of Kubernetes' API, and the events that the controller reports there |
 //! | `calls`, `locks` | Runs each call to its end, and one call at a time for each volume |
 //! | `capability`, `credentials` | Checks a request's access mode and its CHAP secrets |
-//! | `names`, `labels`, `target` | What outlives a driver: ids, labels and the publish context |
+//! | `names`, `labels`, `target`, `share` | What outlives a driver: ids, labels and the publish context |
 
 mod api;
 mod calls;
@@ -32,6 +32,7 @@ mod locks;
 mod names;
 mod node;
 mod server;
+mod share;
 mod target;
 mod transport;
 mod watchers;

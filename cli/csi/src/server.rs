@@ -66,7 +66,9 @@ pub async fn serve(config: Config, stop: impl Future<Output = ()>) -> Outcome {
         .controller
         .then(|| Arc::new(Controller::new(api.clone(), watchers)));
     let watching = Box::pin(crate::watchers::run(controller.clone(), api.clone()));
-    let node = config.node.map(|host| Arc::new(Node::new(api, host)));
+    let node = config
+        .node
+        .map(|host| Arc::new(Node::new(api, host, &config.driver_name)));
     let router = Server::builder()
         .add_service(IdentityServer::new(Identity {
             name: config.driver_name,
@@ -76,7 +78,10 @@ pub async fn serve(config: Config, stop: impl Future<Output = ()>) -> Outcome {
         .add_optional_service(node.clone().map(NodeServer::from_arc));
     let keeping_paths = async {
         match node {
-            Some(node) => node.keep_paths().await,
+            Some(node) => tokio::select! {
+                never = node.clone().keep_paths() => never,
+                never = Box::pin(node.keep_shares()) => never,
+            },
             None => std::future::pending().await,
         }
     };

@@ -6,8 +6,11 @@
 
 pub mod attach;
 pub mod disk;
+pub mod ext4;
 mod failure;
+pub mod head;
 pub mod iscsiadm;
+pub mod module;
 pub mod mounts;
 pub mod multipath;
 pub mod node_record;

@@ -19,8 +19,8 @@ use zeroize::Zeroizing;
 use crate::disk::{Disk, attribute, children, name, set};
 use crate::failure::{Failure, Outcome};
 use crate::install;
+use crate::module;
 use crate::root::Root;
-use crate::tool::Tool;
 use crate::wait::{DEVICE_TIMEOUT, wait_for};
 
 /// Where nvme-cli keeps the files `hostnqn` and `hostid`.
@@ -173,9 +173,7 @@ impl Fabrics {
     /// kernel joins paths itself.
     pub async fn open(root: Root) -> Outcome<Self> {
         require_root()?;
-        if !Path::new("/sys/module/nvme_tcp").exists() {
-            load_module(Tool::find_in(root, "modprobe")).await?;
-        }
+        module::load(root, "nvme-tcp").await?;
         if !Path::new(DEVICE).exists() {
             return Err(Failure::new(format!("{DEVICE} does not exist"))
                 .next("run `modprobe nvme-tcp` on the host"));
@@ -223,17 +221,6 @@ impl Fabrics {
             _ => Err(ConnectError::Unreachable(error)),
         }
     }
-}
-
-async fn load_module(modprobe: Option<Tool>) -> Outcome {
-    let loaded = match modprobe {
-        Some(modprobe) => modprobe.run(&["nvme-tcp"], &[]).await.map(drop),
-        None => Err(Failure::new("the host has no modprobe")),
-    };
-    loaded.map_err(|cause| {
-        Failure::new(format!("the kernel module nvme-tcp is not loaded, and cannot be loaded: {cause}"))
-            .next("install the kernel's module nvme-tcp on the host; Ubuntu has it in linux-modules-extra")
-    })
 }
 
 /// Fails unless this process may control the initiator.
@@ -299,7 +286,7 @@ impl Controller {
 
     /// Raises the timeout of this path's commands, once the kernel has found the namespace. It
     /// survives reconnections.
-    pub(crate) async fn raise_io_timeout(&self, limit: Duration) -> Outcome {
+    pub async fn raise_io_timeout(&self, limit: Duration) -> Outcome {
         let setting = || {
             self.path()
                 .map(|dir| dir.join("queue"))
@@ -378,6 +365,29 @@ impl Controller {
         set(self.dir.join("ctrl_loss_tmo"), "-1")
     }
 
+    /// Makes the kernel delete the controller, and fail its I/O, once it has had no connection for
+    /// this long.
+    pub fn give_up_after(&self, outage: Duration) -> Outcome {
+        set(
+            self.dir.join("ctrl_loss_tmo"),
+            &outage.as_secs().to_string(),
+        )
+    }
+
+    /// Cancels the commands in flight, for which a deletion would wait, and disconnects.
+    pub async fn abandon(&self) -> Outcome {
+        // The write returns only when the reset has ended, and fails if the deletion overtakes it.
+        let reset = write_slowly(
+            self.dir.join("reset_controller"),
+            Zeroizing::new("1".into()),
+        );
+        let delete = async {
+            wait_for(Duration::from_secs(1), || (!self.is_live()).then_some(())).await;
+            self.delete().await
+        };
+        tokio::join!(reset, delete).1
+    }
+
     /// Disconnects. Deleting a subsystem's last controller fails the queued I/O, and removes the
     /// namespace.
     pub async fn delete(&self) -> Outcome {
@@ -440,6 +450,7 @@ mod tests {
     use proto_cluster::cluster::{ChapIdentity, ChapSecret};
 
     use super::*;
+    use crate::tool::Tool;
 
     #[test]
     fn identity_is_created_once_and_a_damaged_one_is_refused() {
@@ -481,7 +492,9 @@ mod tests {
             .build()
             .unwrap();
         for modprobe in [None, Tool::find("false")] {
-            let failure = runtime.block_on(load_module(modprobe)).unwrap_err();
+            let failure = runtime
+                .block_on(module::load_with(modprobe, "nvme-tcp"))
+                .unwrap_err();
             assert!(
                 failure
                     .message

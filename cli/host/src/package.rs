@@ -1,6 +1,8 @@
 //! The commands that install a program on the host's distribution.
 
 use crate::root::Root;
+use crate::tool::Tool;
+use crate::{Failure, Outcome};
 
 /// A package that md99 may ask for.
 #[derive(Clone, Copy, Debug)]
@@ -14,9 +16,18 @@ pub enum Package {
     Fuse,
     Nbdfuse,
     Guestmount,
+    E2fsprogs,
+    NfsServer,
 }
 
 impl Package {
+    /// One of the package's programs.
+    pub fn tool(self, program: &str) -> Outcome<Tool> {
+        Tool::find(program).ok_or_else(|| {
+            Failure::new(format!("{program} is not installed")).next(self.advice(Root::Own))
+        })
+    }
+
     /// The next step for a host that lacks the package.
     pub fn advice(self, root: Root) -> String {
         let file = root.path(root.resolve("/etc/os-release".as_ref()));
@@ -34,6 +45,8 @@ impl Package {
             Self::Fuse => ("fuse3", "fuse"),
             Self::Nbdfuse => ("libnbd-bin", "nbdfuse"),
             Self::Guestmount => ("guestmount", "libguestfs"),
+            Self::E2fsprogs => ("e2fsprogs", "e2fsprogs"),
+            Self::NfsServer => ("nfs-kernel-server", "nfs-utils"),
         };
         let values = os_release
             .lines()

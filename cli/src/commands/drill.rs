@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args, Subcommand, value_parser};
-use proto_cluster::cluster::{ClusterStatus, Protocol};
+use proto_cluster::cluster::{ClusterStatus, ClusterView, Protocol};
 use serde_json::json;
 
 use super::backups::drill as restore;
@@ -18,7 +18,7 @@ use crate::drill::run::Drill;
 use crate::drill::scenario::Scenario;
 use crate::drill::scratch::{Scratch, is_scratch_name};
 use crate::drill::wait::Waiter;
-use crate::drill::{report, say};
+use crate::drill::{report, say, shares};
 use crate::failure::{Failure, Outcome};
 use crate::status::{self, Health};
 use crate::{gateway, render, size};
@@ -202,7 +202,7 @@ impl DrillArgs {
 
 /// `lose-node` rehearses the cluster's own settings, so they must start a rebuild while the drill
 /// waits.
-fn check_rebuild_starts(view: &proto_cluster::cluster::ClusterView, timeout_s: u64) -> Outcome {
+fn check_rebuild_starts(view: &ClusterView, timeout_s: u64) -> Outcome {
     let allowed = view
         .feature_level
         .require(proto_cluster::level::FeatureLevel::HEALING, "lose-node");
@@ -302,6 +302,7 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
         )
         .await?;
     announce(&status.view.name, &plans, &skipped, &facts);
+    announce_shares(&plans, &status.view);
     if !args.yes && !render::confirmed("Run the drill?") {
         return Err(
             Failure::new("the drill was not confirmed; nothing was changed")
@@ -475,6 +476,24 @@ fn announce(cluster: &str, plans: &[Plan], skipped: &[Skipped], facts: &Facts) {
             "These volumes will stall briefly and run with fewer replicas: {}.",
             volumes.join(", ")
         ))
+    }
+}
+
+fn announce_shares(plans: &[Plan], view: &ClusterView) {
+    let mut has_pause = false;
+    for plan in plans {
+        let paused = shares::paused_by(plan, view);
+        if !paused.is_empty() {
+            has_pause = true;
+            say(format!(
+                "In {}, these shares will pause until their NFS server has restarted: {}.",
+                plan.scenario,
+                paused.join(", ")
+            ));
+        }
+    }
+    if has_pause && plans.len() > 1 {
+        say("A share that moves to its partner may also pause in a later scenario.");
     }
 }
 

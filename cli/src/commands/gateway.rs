@@ -96,7 +96,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
 
 /// By default it is the gateway's own directory, where the unit and `cluster join` keep its
 /// credentials.
-fn state_directory(file: &Path, config: &GatewayConfig) -> PathBuf {
+pub(super) fn state_directory(file: &Path, config: &GatewayConfig) -> PathBuf {
     let joined = config
         .tls
         .as_deref()

@@ -32,6 +32,7 @@ pub(crate) mod pools;
 pub mod portal;
 pub mod recovery;
 pub mod security;
+pub(crate) mod share_agent;
 #[doc(hidden)]
 pub mod snapshots;
 pub mod status;

@@ -8,6 +8,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use proto_cluster::cluster::{NFS_PORT, SHARE_PORTS};
+
 use super::tool::Tool;
 use crate::render;
 
@@ -18,10 +20,13 @@ const KEYS: [&str; 4] = ["control_listen", "data_listen", "listen", "portal"];
 /// NVMe/TCP's default distance from the portal's port, and the default port for discovery.
 const NVME_OFFSET: u16 = 1160;
 const NVME_DISCOVERY_PORT: u16 = 8009;
+/// This service also opens [`SHARE_PORTS`].
+const SHARES_SERVICE: &str = "md99-shares";
 /// The services in deploy/firewalld that the daemons need.
-const SERVICES: [(&str, &[u16]); 2] = [
+const SERVICES: [(&str, &[u16]); 3] = [
     ("md99", &[7400, 7401, 7402, 7403, 7410]),
     ("md99-portal", &[3260, 4420, 8009]),
+    (SHARES_SERVICE, &[NFS_PORT]),
 ];
 
 /// Prints a warning for each firewall that blocks a port in the daemons' configuration `files`.
@@ -34,15 +39,20 @@ pub(crate) async fn warn_if_blocked(files: &[PathBuf]) {
     }
     ports.sort_unstable();
     ports.dedup();
+    warn_if_closed(&ports).await;
+}
+
+/// Prints a warning for each firewall that blocks one of these TCP ports.
+pub(crate) async fn warn_if_closed(ports: &[u16]) {
     if ports.is_empty() {
         return;
     }
     let firewalld = rules("firewall-cmd", &["--list-all"])
         .await
-        .and_then(|zone| firewalld_warning(&zone, &ports));
+        .and_then(|zone| firewalld_warning(&zone, ports));
     let ufw = rules("ufw", &["status", "verbose"])
         .await
-        .and_then(|status| ufw_warning(&status, &ports));
+        .and_then(|status| ufw_warning(&status, ports));
     for warning in firewalld.into_iter().chain(ufw) {
         render::aside(format!("warning: {warning}"));
     }
@@ -110,7 +120,8 @@ fn firewalld_warning(zone: &str, ports: &[u16]) -> Option<String> {
         let service = SERVICES
             .iter()
             .find(|(_, ports)| ports.contains(&port))
-            .map(|(name, _)| *name);
+            .map(|(name, _)| *name)
+            .or(SHARE_PORTS.contains(&port).then_some(SHARES_SERVICE));
         if field("services:")
             .split_whitespace()
             .any(|name| Some(name) == service)
@@ -238,6 +249,7 @@ mod tests {
         let files = [
             include_str!("../../../deploy/firewalld/md99.xml"),
             include_str!("../../../deploy/firewalld/md99-portal.xml"),
+            include_str!("../../../deploy/firewalld/md99-shares.xml"),
         ];
         for ((name, ports), file) in SERVICES.into_iter().zip(files) {
             assert!(

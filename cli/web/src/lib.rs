@@ -5,6 +5,7 @@ mod api;
 pub mod commands;
 mod dashboard;
 mod live;
+mod share;
 mod top;
 
 pub use api::openapi;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use proto_cluster::cluster::{Chap, ChapSecrets, VolumeAccess};
+use proto_cluster::cluster::{Chap, ChapSecrets, SHARE_HOST_PREFIX, VolumeAccess};
 
 /// Why a host may not log in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub enum Denial {
     ListChanged,
     /// The gateway cannot confirm that its access list and its keys are current.
     ListStale,
+    /// The host is a share's server whose mount has ended.
+    StaleMount,
     /// The session table is full.
     TooManySessions,
 }
@@ -38,6 +40,7 @@ impl Denial {
             Self::ListStale => {
                 "the gateway cannot reach the cluster's leader, so its access list may be out of date"
             }
+            Self::StaleMount => "it is an earlier mount of the share",
             Self::TooManySessions => "too many sessions",
         }
     }
@@ -90,6 +93,10 @@ impl Policy {
 
     /// Decides about a login.
     pub(crate) fn admit(&self, initiator: &str, address: IpAddr) -> Result<Grant, Denial> {
+        // A stale mount must not write even if the volume is no longer a share (F2).
+        if initiator.starts_with(SHARE_HOST_PREFIX) && self.access.entry(initiator).is_none() {
+            return Err(Denial::StaleMount);
+        }
         if !self.access.restricted {
             return Ok(Grant::default());
         }
@@ -196,6 +203,18 @@ mod tests {
             );
             assert_eq!(policy.lists(initiator, address), read_only.is_some());
         }
+    }
+
+    #[test]
+    fn mount_of_a_share_needs_an_entry_of_its_own() {
+        let mount = format!("{SHARE_HOST_PREFIX}1");
+        let denial = |policy: Policy| policy.admit(&mount, HERE.parse().unwrap()).err();
+        assert_eq!(denial(Policy::default()), Some(Denial::StaleMount));
+        assert_eq!(
+            denial(policy(&[("*", "", false)])),
+            Some(Denial::StaleMount)
+        );
+        assert_eq!(denial(policy(&[(&mount, "", false)])), None);
     }
 
     #[test]

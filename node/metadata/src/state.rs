@@ -172,14 +172,7 @@ impl Metadata {
                 spec,
                 mirrors,
                 unix_ms,
-            } => self.create_volume(
-                volume,
-                spec,
-                mirrors,
-                VolumeSnapshots::default(),
-                unix_ms,
-                change,
-            ),
+            } => self.create_blank_volume(volume, spec, mirrors, unix_ms, change),
             Command::ReplicaReady { node, replica } => {
                 self.volumes.replica_ready(node, replica, change).map(done)
             }

@@ -36,6 +36,7 @@ pub mod retention;
 mod rotation;
 mod scsi;
 mod security;
+mod shares;
 mod snapshots;
 mod stored_volume;
 mod trash;
@@ -73,8 +74,8 @@ pub use self::security::*;
 #[doc(hidden)]
 pub use self::{
     api_tokens::*, backups::*, classes::*, labels::*, lifecycle::*, links::*, next_step::*,
-    notifiers::*, nvme::*, refusal::*, snapshots::*, stored_volume::SnapshotDocument, trash::*,
-    unverified::*,
+    notifiers::*, nvme::*, refusal::*, shares::*, snapshots::*, stored_volume::SnapshotDocument,
+    trash::*, unverified::*,
 };
 
 #[doc(hidden)]

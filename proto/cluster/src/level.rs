@@ -123,6 +123,8 @@ impl FeatureLevel {
     pub const BACKGROUND_SHARE: Self = Self(6);
     /// A resize moves the replicas whose pools lack room.
     pub const RESIZE_MOVES: Self = Self(6);
+    /// Volumes that are served over NFS.
+    pub const SHARES: Self = Self(6);
     /// Muted findings, a notifier's CA and heartbeat, and the causes of a disk's failure.
     pub const FINDING_EVIDENCE: Self = Self(6);
 

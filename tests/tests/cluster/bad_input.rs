@@ -26,6 +26,34 @@ fn usage_errors_exit_with_status_2_and_name_the_cause() {
         (&["frobnicate"], &["frobnicate"]),
         (&["create-volume", "tank"], &["--size"]),
         (
+            &[
+                "create-share",
+                "a",
+                "--floating-ip=none",
+                "--existing",
+                "--replicas=2",
+            ],
+            &["--existing", "--replicas"],
+        ),
+        (
+            &[
+                "create-share",
+                "a",
+                "--floating-ip=none",
+                "--size=1G",
+                "--read-only",
+            ],
+            &["--read-only", "share"],
+        ),
+        (
+            &["set-share", "a", "--allow=10.0.0/24"],
+            &["--allow", "a network"],
+        ),
+        (
+            &["set-share", "a", "--allow=10.1.0.5/24"],
+            &["host bits", "10.1.0.0/24"],
+        ),
+        (
             &["create-volume", "tank", "--size", "0"],
             &["--size", "zero"],
         ),

@@ -228,6 +228,9 @@ const NOT_RUN: &[(&str, &str)] = &[
     ("recover-cluster", "it needs a cluster without a quorum"),
     ("read-replicas", "it contacts no cluster"),
     ("connect-volume", "it needs the kernel's initiators"),
+    ("create-share", "it needs the kernel's NFS server"),
+    ("set-share", "it needs a share"),
+    ("unshare-volume", "it needs a share"),
     (
         "replace-disk",
         "it needs LVM; tests/vm/disks runs it with a node down",

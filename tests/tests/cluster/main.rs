@@ -57,6 +57,7 @@ mod reservations;
 mod resize;
 mod rolling_upgrade;
 mod service;
+mod shares;
 mod slow_link;
 mod snapshots;
 mod snapshots_faults;

@@ -8,6 +8,7 @@ use super::choices::{ReadFrom, WritePath};
 use crate::exports::Protocol;
 use crate::keys::Secret;
 use crate::pools::PoolClass;
+use crate::shares::NewShare;
 use crate::values::{
     Bandwidth, BurstMs, ChunkBytes, InitiatorTimeoutSecs, Iops, Labels, Name, NodeTimeoutMs,
     ReplicaCount, SizeBytes, StripeCount,
@@ -114,6 +115,9 @@ pub struct NewVolume {
     /// Encrypts the volume. Only the gateways on the server's own host get its key.
     pub secret: Option<Secret>,
     pub labels: Option<Labels>,
+    /// Formats the volume, and serves its files over NFS. It implies the protocol `nvme`, but not `ha`. The request does
+    /// not wait for the NFS server, so poll the volume's `share.state`.
+    pub share: Option<NewShare>,
 }
 
 /// A clone to create. It has the snapshot's size and its volume's settings, unless they are given here.
@@ -150,6 +154,8 @@ pub struct NewClone {
     pub secret: Option<Secret>,
     /// A clone inherits no labels.
     pub labels: Option<Labels>,
+    /// Serves the files of a share's clone over NFS, which a clone does not inherit. It implies the protocol `nvme`.
+    pub share: Option<NewShare>,
 }
 
 /// Changes of a volume. A setting that is left out keeps its value.

@@ -13,6 +13,7 @@ use crate::compatibility::Word;
 use crate::exports::Protocol;
 use crate::page;
 use crate::pools::PoolClass;
+use crate::shares::Share;
 
 /// A volume or a clone.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -99,6 +100,8 @@ pub struct Volume {
     pub initiator_timeout_secs: u64,
     /// The address that its owner holds, as `ADDR/PREFIX`.
     pub floating_ip: Option<String>,
+    /// Null unless the volume is a share.
+    pub share: Option<Share>,
     /// Most bytes per second that a resync compares. 0 is no limit.
     #[serde(default)]
     #[schema(required)]

@@ -1,5 +1,7 @@
 //! The metrics of the whole cluster, which only the leader has. They agree with `cluster status`.
 
+use std::collections::BTreeSet;
+
 use proto_cluster::cluster::*;
 
 use super::page::{Labels, Page, Value, seconds};
@@ -81,7 +83,9 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
         let labels = none
             .and("daemon", status::daemon_name(view, &host.daemon))
             .and("role", role);
-        for code in host.reasons.iter().map(|reason| reason.code).chain(skew) {
+        // Several shares may have faults with one code.
+        let codes: BTreeSet<_> = host.reasons.iter().map(|reason| reason.code).collect();
+        for code in codes.into_iter().chain(skew) {
             let help = "1 for each fault of a daemon's host that will stop the daemon later.";
             page.gauge("cluster_host_problem", help, &labels.and("code", code), 1);
         }
@@ -108,6 +112,7 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
         add_volume(page, status, volume);
         add_snapshots(page, status, volume);
         super::backups::add_volume(page, status, volume);
+        super::shares::add(page, status, volume);
         for mirror in volume.mirrors.iter() {
             add_replicas(page, status, volume, mirror);
         }

@@ -13,6 +13,7 @@ mod gateway;
 mod member;
 mod page;
 mod server;
+mod shares;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -41,3 +41,7 @@ pub(super) fn check_disk(view: &ClusterView, id: NodeId) -> String {
         name(view, id)
     )
 }
+
+pub(super) fn share_log(gateway: &str) -> String {
+    Supervisor::current().read_log("md99-shares", gateway)
+}

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use client_admin::admin::{ShareState, share_state};
 use proto_cluster::cluster::{Alert, AlertHealth, AlertSource, ClusterStatus, Principal};
 use proto_cluster::level::FeatureLevel;
 
@@ -76,7 +77,8 @@ fn missing(status: &ClusterStatus, areas: &Areas) -> BTreeSet<AlertSource> {
             Owner::Silent(_) => true,
             Owner::None => volume.export.is_some(),
         };
-        if lacks_report {
+        // A starting server has not yet said whether its earlier faults remain.
+        if lacks_report || share_state(status, volume) == ShareState::Starting {
             missing.insert(AlertSource::Owner(volume.id));
         }
         if volume.snapshots.catalogue > 0 {

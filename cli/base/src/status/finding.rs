@@ -276,6 +276,7 @@ fn first_stage(code: ReasonCode) -> ReasonCode {
         PoolNearlyFull | PoolFull => PoolFilling,
         SnapshotSpaceFull => SnapshotSpaceLow,
         IoStalled => IoSlow,
+        ShareNotServed => ShareStarting,
         BlocksDamaged => BlocksRepaired,
         other => other,
     }

@@ -85,6 +85,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
         pools::add,
         snapshots::add_pools,
         volumes::add,
+        super::shares::add,
         membership::add,
         super::zones::add,
         super::classes::add,

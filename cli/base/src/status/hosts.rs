@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::{
-    AlertSource, ClusterStatus, ClusterView, HostStatus, Principal, Reason, ReasonCode,
+    AlertSource, ClusterStatus, ClusterView, HostStatus, Principal, ReasonCode,
 };
 use proto_cluster::level::FeatureLevel;
 use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
@@ -34,10 +34,11 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
             } else {
                 Health::Degraded
             };
-            let reason = Reason {
-                cause: format!("{name}: {}", reason.cause),
-                ..reason.clone()
-            };
+            let mut reason = reason.clone();
+            // The fault of a share's host names its gateway already.
+            if reason.code != ReasonCode::ShareHostUnready {
+                reason.cause = format!("{name}: {}", reason.cause);
+            }
             let log = Supervisor::current().log_command("'md99-*'");
             report
                 .relay(health, reason, format!("read its log with `{log}`"))

@@ -32,6 +32,9 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
     value["incomplete"] = json!(volume.is_incomplete());
     value["protected"] = json!(volume.lifecycle.protected);
     value["portals"] = json!(status.view.portals(volume));
+    if volume.share().is_some() {
+        value["share"] = super::shares::as_json(status, volume);
+    }
     value["access"] = crate::access::json(&volume.access);
     value["owner_heard"] = json!(heard);
     value["owner_heard_unix_ms"] = json!(session.map(|session| session.heard_unix_ms));

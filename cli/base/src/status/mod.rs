@@ -28,6 +28,7 @@ mod report;
 mod resize;
 mod risks;
 mod security;
+pub mod shares;
 pub mod snapshots;
 mod summary;
 mod text;

@@ -1,5 +1,6 @@
 //! The default view of `status`, which fits a screen however large the cluster is.
 
+use client_admin::admin::share_state;
 use proto_cluster::cluster::*;
 
 use super::health::{examine_with, last_report};
@@ -17,7 +18,7 @@ const MAX_EXPORT_NAMES: usize = 3;
 /// Most lines for the unhealthy replicas of one volume.
 const MAX_REPLICA_LINES: usize = 3;
 
-/// The members, the gateways or the volumes, from the shortest form to the longest.
+/// The members, the gateways, the shares or the volumes, from the shortest form to the longest.
 struct Section {
     totals: String,
     /// Follows the totals, as far as there is room.
@@ -36,12 +37,14 @@ pub fn summary(status: &ClusterStatus) -> String {
 /// Like [`summary`], with the space of snapshots.
 pub fn summary_with(status: &ClusterStatus, areas: &Areas) -> String {
     let mut out = header(status, &examine_with(status, areas), MAX_FINDINGS);
-    let sections = [volumes(status), members(status), gateways(status)];
+    let mut sections = vec![volumes(status), members(status), gateways(status)];
+    sections.extend(shares(status));
     // Each section has a blank line and its totals, and the last line points to `--all`.
     let mut room = MAX_LINES.saturating_sub(out.len() + 2 * sections.len() + 1);
-    let mut shown = sections
-        .each_ref()
-        .map(|section| vec![section.totals.clone()]);
+    let mut shown: Vec<_> = sections
+        .iter()
+        .map(|section| vec![section.totals.clone()])
+        .collect();
     for (at, (section, lines)) in sections.iter().zip(&mut shown).enumerate() {
         let others = sections[at + 1..]
             .iter()
@@ -119,6 +122,22 @@ fn members(status: &ClusterStatus) -> Section {
         heading: 1,
         whole: lines(&member_table(status, |_| true)),
     }
+}
+
+fn shares(status: &ClusterStatus) -> Option<Section> {
+    let all = super::shares::listed(&status.view);
+    if all.is_empty() {
+        return None;
+    }
+    let mut unserved = all.clone();
+    unserved.retain(|share| share_state(status, share).served().is_none());
+    let counts = tally(status, all.len(), "served", (unserved.len(), "not served"));
+    Some(Section {
+        totals: format!("shares: {counts}"),
+        unhealthy: rows(&super::shares::table(status, &unserved)),
+        heading: 1,
+        whole: lines(&super::shares::table(status, &all)),
+    })
 }
 
 fn gateways(status: &ClusterStatus) -> Section {

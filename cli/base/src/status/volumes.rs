@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use client_admin::admin::{ShareState, share_state};
 use proto_cluster::cluster::*;
 
 use super::finding::{Impact, Origin};
@@ -210,8 +211,18 @@ fn add_io(
             add_slow(status, volume, index, &mirror.io, &gateway_log, report);
         }
     }
+    let share_log = advice::share_log(volume.session.owner().unwrap_or_default());
+    if share_state(status, volume) == ShareState::Starting {
+        let cause = "its NFS server is starting";
+        let next = format!("if this lasts, {share_log}");
+        report
+            .problem(Health::Waiting, ReasonCode::ShareStarting, cause, next)
+            .affecting(name, Impact::Implied)
+            .provisional_if(true);
+    }
     // These causes have findings of their own.
     let is_explained = |warning: &Reason| match warning.code {
+        ReasonCode::ShareStarting => true,
         ReasonCode::PartnerUnlinked => {
             volume.is_withheld()
                 || volume
@@ -236,8 +247,14 @@ fn add_io(
                 .affecting(name, Impact::Implied)
                 .with_key(key);
         } else {
+            let (health, log) = match warning.code {
+                ReasonCode::ShareNotServed => (Health::Waiting, &share_log),
+                ReasonCode::ShareUpkeepFailed => (Health::Degraded, &share_log),
+                ReasonCode::ShareNearlyFull => (Health::Healthy, &share_log),
+                _ => (Health::Degraded, &gateway_log),
+            };
             report
-                .relay(Health::Degraded, warning, &gateway_log)
+                .relay(health, warning, log)
                 .affecting(name, Impact::Implied);
         }
     }

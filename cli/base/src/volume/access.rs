@@ -14,9 +14,11 @@ use crate::remote::OwnGateway;
 /// If the volume does not exist, or the cluster refuses the entry.
 pub async fn admit(cluster: &Cluster, name: &str, initiator: &str) -> Outcome<Option<Chap>> {
     let admin = cluster.admin();
-    let volume = admin.volume(name).await?;
-    match OwnGateway::exporting(cluster, &volume) {
+    let status = admin.volume_status(name).await?;
+    let volume = super::find(&status, name)?;
+    super::check_not_share(&status.view, volume)?;
+    match OwnGateway::exporting(cluster, volume) {
         Some(own) => own.credentials().map(Some),
-        None => Ok(admin.admit_initiator(&volume, initiator).await?),
+        None => Ok(admin.admit_initiator(volume, initiator).await?),
     }
 }

@@ -8,11 +8,12 @@ use client_admin::admin::{Change, NewName, state};
 use client_iscsi::iscsi::iqn;
 use jiff::Timestamp;
 use proto_base::id::VolumeId;
-use proto_cluster::cluster::{ClusterStatus, Schedule, VolumeInfo, VolumeSpec};
+use proto_cluster::cluster::{ClusterStatus, ClusterView, Schedule, VolumeInfo, VolumeSpec};
 
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
-use crate::failure::Outcome;
+use crate::failure::{ErrorKind, Outcome};
+use crate::status::shares::mount_command;
 
 /// The URL of a volume in a cluster with the default IQN prefix.
 pub fn url(portal: &str, volume: &str) -> String {
@@ -26,6 +27,24 @@ pub fn target_url(portal: &str, iqn: &str) -> String {
 
 pub fn find<'a>(status: &'a ClusterStatus, name: &str) -> Outcome<&'a VolumeInfo> {
     Ok(state::volume(status, name)?)
+}
+
+/// Refuses to use a share as a disk.
+pub fn check_not_share(view: &ClusterView, volume: &VolumeInfo) -> Outcome {
+    if volume.share().is_none() {
+        return Ok(());
+    }
+    let name = &volume.name;
+    let command =
+        mount_command(view, volume).unwrap_or_else(|| format!("cluster export-volume {name}"));
+    Err(ErrorKind::WrongState
+        .error(format!(
+            "volume {name} is a share, so no initiator may log in to it"
+        ))
+        .next(format!(
+            "run `{command}`, or make it a disk with `cluster unshare-volume {name}`"
+        ))
+        .into())
 }
 
 /// A snapshot schedule in words.

@@ -20,6 +20,7 @@ use cli_api::exports::{Connection, Export};
 use cli_api::paging::Page;
 use cli_api::problem::{self, Problem};
 use cli_api::schedules::NewSchedule;
+use cli_api::shares::ChangeShare;
 use cli_api::snapshots::{NewSnapshot, Snapshot, SnapshotPage};
 use cli_api::values::{Labels, Name};
 use cli_api::volumes::{NewClone, NewVolume, Volume, VolumeChange, VolumePage};
@@ -149,6 +150,11 @@ impl Api {
 
     pub async fn change_volume(&self, name: &str, change: &VolumeChange) -> Answer<Volume> {
         self.call(Method::PATCH, &format!("/volumes/{name}"), change)
+            .await
+    }
+
+    pub async fn change_share(&self, name: &str, change: &ChangeShare) -> Answer<Volume> {
+        self.call(Method::PATCH, &format!("/volumes/{name}/share"), change)
             .await
     }
 

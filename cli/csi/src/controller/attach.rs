@@ -137,6 +137,15 @@ impl Controller {
             .ok_or_else(|| Status::not_found(format!("there is no worker {node_id:?}")))?;
         let _lock = self.locks.take(&[name]).await?;
         let volume = self.api.volume(name).await?;
+        let read_only = request.readonly || capability.is_read_only();
+        if volume.share.is_some() {
+            capability.check_for_share(name)?;
+            let publish_context = self
+                .attach_share(&volume, &worker, &request.secrets, read_only)
+                .await?;
+            return Ok(pb::ControllerPublishVolumeResponse { publish_context });
+        }
+        capability.check_for_block_volume(name)?;
         let partner = wanted_partner(&volume, &request.volume_context)?;
         let protocol = Protocol::from(volume.protocol);
         let chap = credentials::parse(&request.secrets, protocol)?;
@@ -147,7 +156,6 @@ impl Controller {
                 worker.node
             ))
         })?;
-        let read_only = request.readonly || capability.is_read_only();
         if let Some(fencer) = &self.watchers.fencer {
             fencer.check_admissible(&worker.node, name).await?;
         }
@@ -192,10 +200,7 @@ impl Controller {
             }
         };
         if let Some(key) = &key {
-            encryption::unlock(&self.api, name, &connection, key).await?;
-            if !volume.labels.contains_key(labels::ENCRYPTED) {
-                self.api.set_label(name, labels::ENCRYPTED, "true").await?;
-            }
+            self.unlock(&volume, &connection, key).await?;
         }
         tracing::info!(
             volume = name,
@@ -214,8 +219,23 @@ impl Controller {
         })
     }
 
+    /// Also labels the volume, so that the keeper unlocks it from now on.
+    pub(super) async fn unlock(
+        &self,
+        volume: &Volume,
+        connection: &Connection,
+        key: &Key,
+    ) -> Answer {
+        let name = &volume.name;
+        encryption::unlock(&self.api, name, connection, key).await?;
+        if !volume.labels.contains_key(labels::ENCRYPTED) {
+            self.api.set_label(name, labels::ENCRYPTED, "true").await?;
+        }
+        Ok(())
+    }
+
     /// `None` for a plain volume, and for a volume that md99's operator unlocks.
-    async fn key_of(&self, volume: &Volume, secrets: &Map) -> Answer<Option<Key>> {
+    pub(super) async fn key_of(&self, volume: &Volume, secrets: &Map) -> Answer<Option<Key>> {
         if !volume.encrypted {
             return Ok(None);
         }
@@ -364,9 +384,14 @@ impl Controller {
     ) -> Answer<pb::ControllerUnpublishVolumeResponse> {
         let name = required("volume_id", &request.volume_id)?;
         let _lock = self.locks.take(&[name]).await?;
-        let Some(volume) = self.api.find_volume(name).await? else {
+        let Some(mut volume) = self.api.find_volume(name).await? else {
             return Ok(pb::ControllerUnpublishVolumeResponse {});
         };
+        // A volume that an admin has unshared still has its workers' labels.
+        self.detach_share(&mut volume, &request.node_id).await?;
+        if volume.share.is_some() {
+            return Ok(pb::ControllerUnpublishVolumeResponse {});
+        }
         for initiator in to_revoke(&volume, &request.node_id) {
             // An entry that is gone is revoked again, because an earlier call may have ended before
             // the gateways knew.

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use cli_api::shares::NewShare;
 use cli_api::snapshots::{NewSnapshot, Snapshot};
 use cli_api::values::{Labels, Name, ReplicaCount, SizeBytes, StripeCount};
 use cli_api::volumes::{LimitsChange, NewClone, NewVolume, Volume};
+use proto_cluster::cluster::Protocol;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -39,6 +41,7 @@ struct Order<'a> {
     source: Source<'a>,
     labels: Map,
     key: Option<Key>,
+    share: Option<NewShare>,
 }
 
 /// The key of a class that encrypts. A key in another class is refused, because its volumes would
@@ -107,7 +110,18 @@ impl<'a> Order<'a> {
                 labels.insert(key.to_owned(), names::label_value(value));
             }
         }
-        let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        let mut class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        let mut share = None;
+        if capabilities.iter().any(Capability::needs_share) {
+            for capability in &capabilities {
+                capability.check_for_share(&name)?;
+            }
+            class.protocol = Protocol::Nvme;
+            share = Some(NewShare {
+                trust_root: !class.squash_root,
+                ..NewShare::default()
+            });
+        }
         if class.encrypted {
             labels.insert(labels::ENCRYPTED.to_owned(), "true".to_owned());
         }
@@ -126,6 +140,7 @@ impl<'a> Order<'a> {
             range: SizeRange::parse(request.capacity_range)?,
             source,
             labels,
+            share,
         })
     }
 
@@ -152,6 +167,7 @@ impl<'a> Order<'a> {
             secret: self.key.as_ref().map(Key::secret),
             restricted: Some(true),
             export: Some(false),
+            share: self.share.clone(),
             ..NewVolume::default()
         }
     }
@@ -174,6 +190,7 @@ impl<'a> Order<'a> {
             restricted: Some(true),
             export: Some(false),
             read_only: Some(false),
+            share: self.share.clone(),
             ..NewClone::default()
         }
     }
@@ -191,6 +208,8 @@ impl<'a> Order<'a> {
             "is deleted, but remains for its snapshots".to_owned()
         } else if volume.labels.get(labels::REQUEST) != self.labels.get(labels::REQUEST) {
             "exists with other parameters or another source".to_owned()
+        } else if volume.share.is_some() != self.share.is_some() {
+            "exists with another access mode".to_owned()
         } else if !self.range.contains(volume.size_bytes) || volume.size_bytes < self.min_bytes {
             format!("exists with {} bytes", volume.size_bytes)
         } else {
@@ -218,6 +237,26 @@ impl<'a> Order<'a> {
             )));
         }
         Ok(())
+    }
+
+    /// A share's file system has its own layout, and md99 never formats the copy of a share.
+    fn check_share(&self, source: &Volume, contents: Option<&str>) -> Answer {
+        let why = match (&source.share, &self.share) {
+            (Some(_), None) => {
+                "is a share, as are its copies; use a ReadWriteMany file system claim"
+            }
+            (None, Some(_)) => {
+                "is not a share, nor are its copies; use ReadWriteOnce, and copy the files to a ReadWriteMany claim"
+            }
+            (Some(_), Some(_)) if contents.is_some() => {
+                "had no file system to copy, because no pod had used it; create a claim without a source"
+            }
+            _ => return Ok(()),
+        };
+        Err(Status::invalid_argument(format!(
+            "volume {} {why}",
+            source.name
+        )))
     }
 
     /// The name of the snapshot through which a volume is cloned.
@@ -325,13 +364,15 @@ impl Controller {
                 self.api.create_snapshot(&source.name, &body).await?
             }
         };
+        let contents = self.contents_of(&origin).await?;
         if let Some(source) = self.api.find_volume(&origin.volume).await? {
             order.check_encryption(&source)?;
+            order.check_share(&source, contents.as_deref())?;
         }
         let size_bytes = order
             .range
             .choose(order.min_bytes.max(origin.size_bytes), origin.size_bytes)?;
-        let body = order.copy(size_bytes, self.contents_of(&origin).await?.as_deref());
+        let body = order.copy(size_bytes, contents.as_deref());
         self.api
             .create_clone(&origin, &body)
             .await

@@ -5,6 +5,7 @@ mod create;
 mod former_names;
 mod parameters;
 mod replay;
+mod shares;
 mod snapshots;
 mod volumes;
 

@@ -60,6 +60,8 @@ pub struct Class {
     pub pool_class: Option<PoolClass>,
     pub ha: bool,
     pub encrypted: bool,
+    /// It applies only to shares.
+    pub squash_root: bool,
     pub protocol: Protocol,
     /// It has every field, so that a clone inherits no limit from its source.
     pub limits: QosChange,
@@ -94,6 +96,9 @@ impl Class {
             ha: reader.parsed("ha", "true or false")?.unwrap_or(false),
             encrypted: reader
                 .parsed("encrypted", "true or false")?
+                .unwrap_or(false),
+            squash_root: reader
+                .parsed("squashRoot", "true or false")?
                 .unwrap_or(false),
             protocol: reader
                 .parsed("protocol", "iscsi or nvme")?

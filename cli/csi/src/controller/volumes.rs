@@ -11,7 +11,7 @@ use super::{Controller, Page, page};
 use crate::api::IfSnapshots;
 use crate::calls::{missing, required, signed};
 use crate::capability::Capability;
-use crate::{Answer, Map, labels, pb};
+use crate::{Answer, Map, labels, pb, share};
 
 fn describe(volume: &Volume) -> Option<pb::Volume> {
     Some(pb::Volume {
@@ -42,6 +42,10 @@ fn outlives_volume(snapshot: &Snapshot) -> bool {
 /// Refuses a capability that the driver supports, but this volume does not.
 fn check_usable(volume: &Volume, capability: &Capability) -> Answer {
     let name = &volume.name;
+    if volume.share.is_some() {
+        return capability.check_for_share(name);
+    }
+    capability.check_for_block_volume(name)?;
     if volume.read_only && !capability.mounts_read_only() {
         return Err(Status::invalid_argument(format!(
             "volume {name} is read-only"
@@ -76,6 +80,12 @@ impl Controller {
             let initiators = volume.initiators.join(", ");
             return Err(Status::failed_precondition(format!(
                 "volume {name} is attached to {initiators}; detach it first"
+            )));
+        }
+        if let Some(key) = share::client_labels(volume).next() {
+            return Err(Status::failed_precondition(format!(
+                "share {name} is attached to the worker of its label {key}={}; detach it first",
+                volume.labels[key]
             )));
         }
         let has_snapshots = volume.snapshot_count > 0;
@@ -123,12 +133,12 @@ impl Controller {
         };
         // With an equal size, this waits until the gateways present the size that an earlier call
         // has committed. While replicas move for the size, it fails with a code that is retried.
-        self.api.change_volume(name, &change).await?;
+        let volume = self.api.change_volume(name, &change).await?;
         tracing::info!(volume = name, bytes = size_bytes, "volume expanded");
-        // A raw block device needs a rescan too.
+        // A raw block device needs a rescan too. A share's server grows its file system.
         Ok(pb::ControllerExpandVolumeResponse {
             capacity_bytes: signed(size_bytes),
-            node_expansion_required: true,
+            node_expansion_required: volume.share.is_none(),
         })
     }
 

@@ -3,22 +3,10 @@
 //! `blkid` cannot decide that, because it also reports nothing when reads fail. A volume is
 //! formatted only if raft says that it was never used, and a direct read agrees.
 
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::time::Duration;
-
-use cli_host::disk::Disk;
-use cli_host::{Failure, Outcome};
-use rustix::fs::OFlags;
+use cli_host::head::BLOCK_BYTES;
 
 use crate::capability::FileSystem;
 use crate::labels;
-
-/// The start of a volume that is examined. Partition tables, LVM, LUKS and the common file systems
-/// have a header there.
-const HEAD_BYTES: u64 = 1 << 20;
-const BLOCK_BYTES: usize = 4096;
-/// A read waits while the cluster is unavailable.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Bytes at a fixed offset from the start of a disk.
 #[derive(Clone, Copy)]
@@ -51,7 +39,7 @@ pub enum Contents {
     Unknown,
 }
 
-/// `label` is the volume's label `csi/contents`, and `head` comes from [`read_head`].
+/// `label` is the volume's label `csi/contents`, and `head` comes from `read_head`.
 pub fn classify(label: Option<&str>, head: &[u8]) -> Contents {
     let has = |Signature { offset, bytes }| {
         head.get(offset..)
@@ -70,29 +58,10 @@ pub fn classify(label: Option<&str>, head: &[u8]) -> Contents {
     }
 }
 
-/// Reads the start of a disk, bypassing the page cache.
-pub async fn read_head(disk: &Disk) -> Outcome<Vec<u8>> {
-    let node = disk.node();
-    let length = disk.size_bytes().clamp(BLOCK_BYTES as u64, HEAD_BYTES) as usize;
-    let read = tokio::task::spawn_blocking(move || {
-        let file = std::fs::File::options()
-            .read(true)
-            .custom_flags(OFlags::DIRECT.bits().cast_signed())
-            .open(node)?;
-        let mut buffer = vec![0; length + BLOCK_BYTES];
-        let start = buffer.as_ptr().align_offset(BLOCK_BYTES);
-        let head = &mut buffer[start..start + length];
-        file.read_exact_at(head, 0)?;
-        Ok(head.to_vec())
-    });
-    let outcome = async { tokio::time::timeout(READ_TIMEOUT, read).await?? };
-    outcome.await.map_err(|error: std::io::Error| {
-        Failure::path(&disk.node(), "cannot read", error).next("see `cluster status`")
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use cli_host::head::HEAD_BYTES;
+
     use super::*;
 
     #[test]

@@ -49,3 +49,9 @@ pub async fn grow(kind: FileSystem, disk: &Disk, path: &Path) -> Outcome {
         FileSystem::Xfs => run("xfs_growfs", &[&path.to_string_lossy()]).await,
     }
 }
+
+/// The fault, if the disk has a mounted ext4 that has recorded errors.
+pub fn recorded_errors(disk: &Disk) -> Option<String> {
+    let fault = "its file system has recorded errors; stop its pods, and the next writable mount repairs it";
+    cli_host::ext4::has_recorded_errors(disk).then(|| fault.to_owned())
+}

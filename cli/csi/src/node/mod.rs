@@ -2,15 +2,15 @@
 //!
 //! Staging logs in to a volume and mounts its file system at the staging path. A raw block volume's
 //! device node is bound to a file in that directory instead. Publishing binds either one into a
-//! pod's directory.
+//! pod's directory. `share` has these steps for a share.
 
 mod contents;
-mod ext4;
 mod filesystem;
 mod mount_point;
 mod paths;
 mod propagation;
 mod publish;
+mod share;
 mod stage;
 mod unstage;
 mod usage;
@@ -37,6 +37,7 @@ pub struct Node {
     api: Arc<Api>,
     host: Host,
     locks: Locks,
+    shares: share::Shares,
     /// The names of connected volumes by their lower case, where the API did not know that.
     exact_names: Mutex<Map>,
 }
@@ -53,11 +54,14 @@ service!(pb::node_server::Node, Node {
 });
 
 impl Node {
-    pub fn new(api: Arc<Api>, host: Host) -> Self {
+    pub fn new(api: Arc<Api>, host: Host, driver: &str) -> Self {
+        let shares = share::Shares::new(driver);
+        shares.reopen();
         Self {
             api,
             host,
             locks: Locks::default(),
+            shares,
             exact_names: Mutex::default(),
         }
     }
@@ -86,7 +90,7 @@ impl Node {
     async fn info(&self, _: pb::NodeGetInfoRequest) -> Answer<pb::NodeGetInfoResponse> {
         // The kubelet asks each new driver. An earlier release may have staged volumes without the
         // guard.
-        if transport::has_connections() {
+        if transport::has_connections() || !self.shares.all().is_empty() {
             transport::guard_shutdown(&self.host).await;
         }
         let iqn = transport::initiator_name(&self.host).await;

@@ -43,11 +43,15 @@ impl MountPoint {
         }
         let parent = path.parent().ok_or_else(invalid)?;
         let name = path.file_name().ok_or_else(invalid)?;
-        // The path itself may be missing, or on a file system that has failed.
-        let real = path
-            .canonicalize()
-            .or_else(|_| parent.canonicalize().map(|parent| parent.join(name)));
-        Ok(Self(real.unwrap_or_else(|_| path.to_owned())))
+        let Ok(parent) = parent.canonicalize() else {
+            return Ok(Self(path.to_owned()));
+        };
+        // A mounted file system may have failed, or may wait for its server.
+        let point = Self(parent.join(name));
+        if point.mount()?.is_some() {
+            return Ok(point);
+        }
+        Ok(path.canonicalize().map_or(point, Self))
     }
 
     pub fn path(&self) -> &Path {
@@ -160,7 +164,12 @@ impl MountPoint {
             if self.mount()?.is_some() {
                 run(
                     "umount",
-                    &["--no-mtab", "--no-canonicalize", &self.0.to_string_lossy()],
+                    &[
+                        "--no-mtab",
+                        "--no-canonicalize",
+                        "--internal-only",
+                        &self.0.to_string_lossy(),
+                    ],
                 )
                 .await
                 .map_err(internal)?;
@@ -169,7 +178,7 @@ impl MountPoint {
         Ok(())
     }
 
-    fn create(&self, kind: PointKind) -> Answer {
+    pub fn create(&self, kind: PointKind) -> Answer {
         let created = match kind {
             PointKind::Directory => fs::create_dir_all(&self.0),
             PointKind::DeviceFile => create_file(&self.0),

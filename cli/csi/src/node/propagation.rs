@@ -12,7 +12,12 @@ use crate::calls::internal;
 
 fn has_copy(root: Root, point: &MountPoint, own: &MountInfo) -> Answer<bool> {
     let mounts = Mounts::read_in(root).map_err(internal)?;
-    let visible = mounts.stacked_at(&root.resolve(point.path())).pop();
+    // The mount point itself is not a link, and a share may wait for its server.
+    let path = point.path();
+    let parent = root.resolve(path.parent().unwrap_or(path));
+    let visible = mounts
+        .stacked_at(&parent.join(path.file_name().unwrap_or_default()))
+        .pop();
     Ok(visible.is_some_and(|mount| mount.majmin == own.majmin && mount.root == own.root))
 }
 

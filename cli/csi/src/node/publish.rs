@@ -36,13 +36,20 @@ impl Node {
             ));
         }
         let directory = MountPoint::parse("staging_target_path", &request.staging_target_path)?;
+        let _lock = self.locks.take(&[volume]).await?;
+        if let Some(staged) = self.share_at(volume, &directory)? {
+            capability.check_for_share(volume)?;
+            let read_only = request.readonly || capability.mounts_read_only();
+            self.publish_share(&staged, &directory, &target, read_only)
+                .await?;
+            return Ok(pb::NodePublishVolumeResponse {});
+        }
         let is_block = capability.access == Access::Block;
         let source = if is_block {
             directory.device_file()
         } else {
             directory
         };
-        let _lock = self.locks.take(&[volume]).await?;
 
         // Binding a bare staging directory would let the pod write to the worker's root disk.
         let unstaged = || {
@@ -67,6 +74,7 @@ impl Node {
             );
         };
         let (transport, disk) = self.source_of(volume, &staged).ok_or_else(unstaged)?;
+        capability.check_for_block_volume(volume)?;
         let mut gateways_refuse_writes = false;
         if !request.publish_context.is_empty() {
             let attachment = Attachment::parse(volume, &request.publish_context)?;

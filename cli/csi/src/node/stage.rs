@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use cli_host::disk::Disk;
+use cli_host::ext4;
+use cli_host::head::read_head;
 use proto_cluster::cluster::{Chap, Protocol};
 use tokio::time::timeout;
 use tonic::Status;
 
 use super::contents::{self, Contents};
 use super::mount_point::{MountPoint, PointKind, is_read_only, other_use};
-use super::{Node, OPTIONAL_TIMEOUT, ext4, filesystem};
+use super::{Node, OPTIONAL_TIMEOUT, filesystem};
 use crate::calls::{internal, is_uncertain, required};
 use crate::capability::{Access, Capability, FileSystem};
+use crate::share::ShareAttachment;
 use crate::target::{Attachment, Target};
 use crate::transport::{self, Transport};
 use crate::{Answer, credentials, labels, pb};
@@ -31,6 +34,7 @@ impl<'a> Staging<'a> {
         let volume = required("volume_id", &request.volume_id)?;
         let directory = MountPoint::parse("staging_target_path", &request.staging_target_path)?;
         let capability = Capability::required_on_worker(request.volume_capability.as_ref())?;
+        capability.check_for_block_volume(volume)?;
         let attachment = Attachment::parse(volume, &request.publish_context)?;
         let chap = credentials::parse(&request.secrets, attachment.target.protocol)?;
         let read_only = attachment.read_only || capability.mounts_read_only();
@@ -57,6 +61,10 @@ impl Node {
         &self,
         request: pb::NodeStageVolumeRequest,
     ) -> Answer<pb::NodeStageVolumeResponse> {
+        if let Some(attachment) = ShareAttachment::parse(&request.publish_context)? {
+            self.stage_share(&request, &attachment).await?;
+            return Ok(pb::NodeStageVolumeResponse {});
+        }
         let staging = Staging::parse(&request)?;
         let volume = staging.volume;
         let _lock = self.locks.take(&[volume]).await?;
@@ -294,7 +302,7 @@ impl Node {
     ) -> Answer {
         let volume = staging.volume;
         let label = self.contents_label(staging).await?;
-        let head = contents::read_head(disk).await.map_err(internal)?;
+        let head = read_head(disk).await.map_err(internal)?;
         let contents = contents::classify(label.as_deref(), &head);
         let refuse = |why: String| {
             Err(Status::failed_precondition(format!(
@@ -384,7 +392,7 @@ async fn fill_disk(staging: &Staging<'_>, kind: FileSystem, disk: &Disk) {
     }
 }
 
-fn replaced(volume: &str) -> Status {
+pub(super) fn replaced(volume: &str) -> Status {
     Status::failed_precondition(format!(
         "volume {volume} has changed its id or protocol since it was attached; stop its pods to attach it again"
     ))

@@ -28,6 +28,10 @@ impl Node {
         let device_file = directory.device_file();
         let points = [&device_file, &directory];
         let _lock = self.locks.take(&[volume]).await?;
+        if let Some(staged) = self.share_at(volume, &directory)? {
+            self.unstage_share(&staged, &directory).await?;
+            return Ok(pb::NodeUnstageVolumeResponse {});
+        }
 
         let mount = device_file.mount()?.or(directory.mount()?);
         let staged = mount.and_then(|mount| match self.source_of(volume, &mount) {

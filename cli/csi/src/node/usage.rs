@@ -6,7 +6,7 @@ use cli_host::mounts::{MountInfo, Mounts, mount_point};
 use tonic::Status;
 
 use super::mount_point::{MountPoint, is_device_node, is_read_only};
-use super::{Node, ext4, filesystem};
+use super::{Node, filesystem};
 use crate::calls::{internal, required, signed};
 use crate::capability::{Capability, FileSystem};
 use crate::pb::volume_usage::Unit;
@@ -46,7 +46,7 @@ fn path_fault(paths: Paths) -> Option<String> {
     }
 }
 
-fn usage(unit: Unit, total: u64, used: u64, available: u64) -> pb::VolumeUsage {
+pub(super) fn usage(unit: Unit, total: u64, used: u64, available: u64) -> pb::VolumeUsage {
     pb::VolumeUsage {
         unit: unit.into(),
         total: signed(total),
@@ -55,7 +55,10 @@ fn usage(unit: Unit, total: u64, used: u64, available: u64) -> pb::VolumeUsage {
     }
 }
 
-fn report(usage: Vec<pb::VolumeUsage>, fault: Option<String>) -> pb::NodeGetVolumeStatsResponse {
+pub(super) fn report(
+    usage: Vec<pb::VolumeUsage>,
+    fault: Option<String>,
+) -> pb::NodeGetVolumeStatsResponse {
     let condition = pb::VolumeCondition {
         abnormal: fault.is_some(),
         message: fault.unwrap_or_else(|| "healthy".into()),
@@ -74,6 +77,9 @@ impl Node {
     ) -> Answer<pb::NodeGetVolumeStatsResponse> {
         let volume = required("volume_id", &request.volume_id)?;
         let (point, mount) = locate(volume, &request.volume_path)?;
+        if let Some(staged) = self.share_behind(volume, &mount) {
+            return Ok(self.share_stats(&staged).await);
+        }
         // The kubelet discards a report without any usage.
         let size_only = |bytes| vec![usage(Unit::Bytes, bytes, 0, 0)];
         let Some((transport, disk)) = self.source_of(volume, &mount) else {
@@ -88,7 +94,7 @@ impl Node {
         let fault = point
             .fault(&mount)
             .or_else(|| path_fault(transport.paths()))
-            .or_else(|| ext4::recorded_errors(&disk));
+            .or_else(|| filesystem::recorded_errors(&disk));
         if is_device_node(&mount) {
             return Ok(report(size_only(disk.size_bytes()), fault));
         }
@@ -134,6 +140,10 @@ impl Node {
         Capability::check_supported(request.volume_capability.as_ref())?;
         let _lock = self.locks.take(&[volume]).await?;
         let (_, mount) = locate(volume, &request.volume_path)?;
+        // Some kubelets ask although the controller has said that a share needs no such step.
+        if self.share_behind(volume, &mount).is_some() {
+            return Ok(pb::NodeExpandVolumeResponse::default());
+        }
         let (transport, disk) = self
             .source_of(volume, &mount)
             .ok_or_else(|| absent(volume, &request.volume_path))?;
@@ -159,7 +169,7 @@ impl Node {
                 })?;
             filesystem::grow(kind, &disk, &writable)
                 .await
-                .map_err(|failure| match ext4::recorded_errors(&disk) {
+                .map_err(|failure| match filesystem::recorded_errors(&disk) {
                     Some(fault) => Status::failed_precondition(format!(
                         "volume {volume} cannot grow, because {fault}"
                     )),

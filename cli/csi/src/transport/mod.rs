@@ -36,7 +36,7 @@ pub struct Host {
 }
 
 impl Host {
-    fn place(&self) -> Place {
+    pub(crate) fn place(&self) -> Place {
         if self.is_contained {
             Place::Container
         } else {

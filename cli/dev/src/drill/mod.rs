@@ -9,6 +9,7 @@
 //! | [`backend`] | injects and removes faults |
 //! | [`scratch`] | the scratch volume and its load |
 //! | `manage` | the commands that `manage-volumes` runs during its fault |
+//! | `shares` | samples the state of the cluster's shares |
 //! | [`run`] | takes one scenario through its phases, and restores the cluster on every way out |
 //! | [`wait`] | time limits and Ctrl-C |
 //! | [`timeline`], [`results`], [`report`] | measurements, their table and JSON, and the HTML page |
@@ -22,6 +23,8 @@ pub mod results;
 pub mod run;
 pub mod scenario;
 pub mod scratch;
+#[doc(hidden)]
+pub mod shares;
 pub mod timeline;
 pub mod wait;
 

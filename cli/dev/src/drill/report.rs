@@ -9,6 +9,7 @@ use minijinja::{Value, context};
 
 use super::results::{EventKind, Results, ScenarioResult, milliseconds};
 use super::scratch::QUEUE_DEPTH;
+use super::shares::{self, ShareResult};
 use super::timeline::{Sample, coarsen};
 use crate::{render, size};
 
@@ -43,6 +44,7 @@ pub fn page(results: &Results) -> String {
         skipped => results.skipped,
         scratch_size => size::show(results.scratch_bytes),
         scratch_replicas => results.scratch_replicas,
+        share_caveat => shares::CAVEAT,
         queue_depth => QUEUE_DEPTH,
         affected_volumes => results.affected_volumes,
     };
@@ -74,6 +76,7 @@ fn section(result: &ScenarioResult) -> Value {
         method => result.method,
         figures => result.figures(),
         resync_latency => result.resync_latency(),
+        shares => result.shares.iter().map(ShareResult::cells).collect::<Vec<_>>(),
         data => result.data(),
         data_correct => result.data_correct,
         passed => result.passed(),

@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::scenario::Scenario;
+use super::shares::{self, ShareResult};
 use super::timeline::Sample;
 use crate::failure::{Failure, Outcome};
 use crate::{render, size};
@@ -78,6 +79,9 @@ pub struct ScenarioResult {
     pub events: Vec<Event>,
     /// The load over time.
     pub timeline: Vec<Sample>,
+    /// The shares that were exported before the fault.
+    #[doc(hidden)]
+    pub shares: Vec<ShareResult>,
 }
 
 /// A step of a scenario.
@@ -123,6 +127,7 @@ impl ScenarioResult {
             error: None,
             events: Vec::new(),
             timeline: Vec::new(),
+            shares: Vec::new(),
         }
     }
 
@@ -238,10 +243,36 @@ impl Results {
                 .iter()
                 .map(|skipped| format!("skipped {}: {}", skipped.scenario, skipped.reason)),
         );
+        lines.extend(self.share_table());
         if self.verdict().is_ok() {
             lines.push("\npassed: every byte was right".into());
         }
         lines.join("\n")
+    }
+
+    /// One row for each scenario and share, or `None` without shares.
+    fn share_table(&self) -> Option<String> {
+        let mut rows = Vec::new();
+        for result in &self.scenarios {
+            for share in &result.shares {
+                let mut row = vec![result.scenario.to_string()];
+                row.extend(share.cells());
+                rows.push(row);
+            }
+        }
+        if rows.is_empty() {
+            return None;
+        }
+        let header = [
+            "SCENARIO",
+            "SHARE",
+            "NOT SERVED",
+            "UNKNOWN",
+            "MOVED",
+            "AT THE END",
+        ];
+        let table = render::table_of(&header, rows);
+        Some(format!("\n{table}\n{}", shares::CAVEAT))
     }
 }
 

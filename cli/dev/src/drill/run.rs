@@ -17,6 +17,7 @@ use super::plan::{self, Method, Plan, Victim};
 use super::results::{Event, EventKind, Results, ScenarioResult, Skipped};
 use super::scenario::{Fault, Scenario};
 use super::scratch::{QUEUE_DEPTH, Scratch};
+use super::shares::ShareWatch;
 use super::timeline::{self, Mark, Recorder};
 use super::wait::{Poll, Waiter};
 use super::{manage, say};
@@ -136,9 +137,13 @@ impl Drill {
         let mut pending = Pending::default();
         load.set_active(QUEUE_DEPTH);
         let recorder = Recorder::start(load.clone());
+        let mut shares = None;
         let periods = self
-            .phases(load, &recorder, &mut pending, &mut result)
+            .phases(load, &recorder, &mut pending, &mut shares, &mut result)
             .await;
+        if let Some(shares) = shares {
+            result.shares = shares.results();
+        }
         result.timeline = recorder.finish().await;
         result.longest_stall_ms = timeline::longest_stall_ms(&result.timeline);
         if let Ok(Periods { before, resync }) = &periods {
@@ -175,6 +180,7 @@ impl Drill {
         load: &Load,
         recorder: &Recorder,
         pending: &mut Pending,
+        shares: &mut Option<ShareWatch>,
         result: &mut ScenarioResult,
     ) -> Outcome<Periods> {
         let scenario = result.scenario;
@@ -183,6 +189,7 @@ impl Drill {
         // The last sample may reach into the fault.
         let calm = 0.0..recorder.mark().at_s * 0.8;
         let (plan, before) = self.arm(scenario, pending).await?;
+        *shares = ShareWatch::start(self.cluster.quiet_admin(), &before);
         let copied_before = self
             .scratch
             .copied_as(self.cluster.control.tls(), &before.view)
@@ -308,6 +315,9 @@ impl Drill {
                 new.1
             }
         });
+        if let Some(shares) = shares {
+            shares.await_served(&self.waiter).await?;
+        }
         Ok(Periods {
             before: calm,
             resync: resumed.at_s..healthy.at_s,

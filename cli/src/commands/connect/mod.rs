@@ -164,6 +164,9 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
             .next("switch the servers on; if one has a new address, give it with --server ADDR"),
         None => failure,
     })?;
+    if let Some(volume) = status.view.volume_named(name) {
+        crate::volume::check_not_share(&status.view, volume)?;
+    }
     let iqn = status.view.iqn(name);
     let is_stranded = |volume| client_admin::admin::gateways::are_all_down(&status, volume);
     // An iSCSI session waits for its own gateway, and would not follow a move.

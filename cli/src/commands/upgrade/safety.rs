@@ -3,6 +3,7 @@
 //!
 //! It reads only parts of the status that every release reports.
 
+use client_admin::admin::{ready_share_partner, share_state};
 use proto_base::id::{NodeId, VolumeId};
 use proto_cluster::cluster::{ClusterStatus, ReasonCode, VolumeInfo};
 use proto_placement::observed::ObservedCluster;
@@ -140,6 +141,11 @@ pub(super) fn warnings(status: &ClusterStatus, daemon: &Daemon) -> Vec<String> {
                 "I/O to volume {} pauses while {name} restarts: no other gateway can serve it",
                 volume.name
             ));
+        } else if volume.share().is_some() && volume.export.as_ref() == Some(name) {
+            warnings.push(format!(
+                "the clients of share {} pause while it moves from {name} and back",
+                volume.name
+            ));
         }
         if volume.options.encryption.is_encrypted() {
             warnings.push(format!(
@@ -174,6 +180,13 @@ pub(super) fn unrest(status: &ClusterStatus, expected: &[&Daemon]) -> Option<Str
         {
             return Some(format!("{owner} does not serve volume {}", volume.name));
         }
+        if let Some(owner) = owner
+            && volume.share().is_some()
+            && share_state(status, volume).served().is_none()
+            && !is_locked(status, volume)
+        {
+            return Some(format!("{owner} does not serve share {}", volume.name));
+        }
         // Only a session resynchronises replicas.
         if !facts.sessions.contains_key(&volume.id) {
             continue;
@@ -206,6 +219,12 @@ pub(super) fn missing_path(status: &ClusterStatus, gateway: &str) -> Option<Stri
         let partner = volume.partner()?;
         if !volume.gateways().all(|it| gateway::is_up(status, it)) {
             return None;
+        }
+        if volume.share().is_some()
+            && let Err(reason) = ready_share_partner(status, volume)
+            && reason.code != ReasonCode::PartnerUnlinked
+        {
+            return Some(format!("share {} cannot fail over: {reason}", volume.name));
         }
         let report = &status.session(volume)?.report;
         if !report

@@ -1,4 +1,4 @@
-use proto_cluster::cluster::{Reason, ReasonCode, ReplicaCondition};
+use proto_cluster::cluster::{HostStatus, Principal, Reason, ReasonCode, ReplicaCondition};
 use proto_cluster::level::{FeatureLevel, Software};
 
 use super::*;
@@ -239,4 +239,24 @@ fn a_gateway_recovers_with_the_new_version_and_its_keys() {
         safety::recovery_obstacle(&status, &gateway, release, &[]),
         None
     );
+}
+
+#[test]
+fn a_share_must_be_served_and_have_a_ready_partner() {
+    let mut status = with_partner();
+    status.view.volumes[0].options.share = Some(Default::default());
+    assert!(safety::unrest(&status, &[]).is_some());
+    status.sessions[0].report.share = Some(Default::default());
+    assert_eq!(safety::unrest(&status, &[]), None);
+
+    let owner = daemon(Kind::Gateway, "gateway-1");
+    assert!(safety::stop_obstacle(&status, &owner).is_some());
+    status.hosts.push(HostStatus {
+        daemon: Principal::Gateway("gateway-2".into()),
+        clock_ahead_ms: 0,
+        reasons: vec![Reason::new(ReasonCode::ShareHostUnready, "no nfsd")],
+    });
+    assert!(safety::stop_obstacle(&status, &owner).is_some_and(|why| why.contains("no nfsd")));
+    status.hosts[0].reasons.clear();
+    assert_eq!(safety::stop_obstacle(&status, &owner), None);
 }

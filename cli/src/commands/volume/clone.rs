@@ -173,6 +173,10 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
     let clone = find(&after, name)?;
     render::result(&created_json(&after, clone, existing.is_none()));
     print_created(&after, clone);
+    if origin.share().is_some() {
+        let hint = super::shares::sharing_hint(name);
+        render::aside(format!("unlike its origin, {name} is not a share; {hint}"));
+    }
     if origin.access.restricted && !clone.access.restricted {
         render::aside(format!(
             "warning: unlike its origin, {name} admits any initiator; see `cluster allow-initiator`"

@@ -73,7 +73,7 @@ pub(crate) struct Settings {
     #[arg(long, value_enum, default_value_t = Switch::of(VolumeSpec::DEFAULT_WRITE_CACHE))]
     write_cache: Switch,
     #[command(flatten)]
-    gateways: Gateways,
+    pub(super) gateways: Gateways,
     /// Do not export the volume
     #[arg(long, action = ArgAction::SetTrue, conflicts_with_all = ["gateway", "ha"])]
     no_export: bool,
@@ -131,7 +131,7 @@ impl Settings {
         })
     }
 
-    fn request(&self, name: &str, size: u64) -> Outcome<CreateVolume> {
+    pub(super) fn request(&self, name: &str, size: u64) -> Outcome<CreateVolume> {
         Ok(CreateVolume {
             spec: self
                 .spec(name, size)
@@ -149,11 +149,22 @@ impl Settings {
         size: u64,
         export: ExportTime,
     ) -> Outcome<NewVolume> {
+        self.create_requested(cluster, self.request(name, size)?, export)
+            .await
+    }
+
+    /// Like [`Self::create_volume`], for a [`Self::request`] that the caller has changed.
+    pub(super) async fn create_requested(
+        &self,
+        cluster: &Cluster,
+        mut request: CreateVolume,
+        export: ExportTime,
+    ) -> Outcome<NewVolume> {
+        let name = &request.spec.name.clone();
         let admin = self.admin(cluster);
         let encryption = &self.options.encryption;
         let attempt = |failure: Failure| failure.while_doing(&format!("creating volume {name}"));
         let local = LocalGateways::find(cluster, name).await;
-        let mut request = self.request(name, size)?;
         if let Some(gateways) = request.gateways.as_mut()
             && encryption.is_wanted()
         {

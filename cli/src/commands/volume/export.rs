@@ -28,7 +28,8 @@ pub struct ExportArgs {
     /// Drop the partner gateway
     #[arg(long, conflicts_with = "ha")]
     no_ha: bool,
-    /// An address that the owner holds, for initiators without multipath; `none` drops it
+    /// An address that the owner holds, for a share or for initiators without multipath; `none`
+    /// drops it
     #[arg(long, value_name = "ADDR/PREFIX", value_parser = floating_ip)]
     floating_ip: Option<FloatingIp>,
     /// Refuse writes from every initiator, until --read-write
@@ -47,9 +48,9 @@ pub struct ExportArgs {
 
 /// `None` drops the address.
 #[derive(Clone, Copy, Debug)]
-struct FloatingIp(Option<IpNet>);
+pub(super) struct FloatingIp(pub(super) Option<IpNet>);
 
-fn floating_ip(text: &str) -> Result<FloatingIp, &'static str> {
+pub(super) fn floating_ip(text: &str) -> Result<FloatingIp, &'static str> {
     match text {
         "none" => Ok(FloatingIp(None)),
         _ => text

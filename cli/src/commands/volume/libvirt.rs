@@ -59,6 +59,7 @@ struct Login<'a> {
 }
 
 pub(super) fn print(view: &ClusterView, volume: &VolumeInfo, flags: &Flags, part: Part) -> Outcome {
+    crate::volume::check_not_share(view, volume)?;
     if volume.protocol() != Protocol::Iscsi {
         let name = &volume.name;
         let error = ErrorKind::WrongState.error(format!(

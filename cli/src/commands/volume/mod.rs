@@ -11,6 +11,7 @@ mod recover;
 mod rename;
 mod resize;
 mod set;
+pub(crate) mod shares;
 mod show;
 mod trash;
 

@@ -116,7 +116,9 @@ pub async fn resize(config: Option<&Path>, args: ResizeArgs) -> Outcome {
                 pending_nodes.join(", ")
             ));
         }
-        if volume.export.is_some() {
+        if volume.share().is_some() {
+            render::line("the share's server grows the file system by itself");
+        } else if volume.export.is_some() {
             render::line(match volume.protocol() {
                 Protocol::Iscsi => {
                     "on a Linux initiator, run `iscsiadm -m session --rescan`, and with multipath \

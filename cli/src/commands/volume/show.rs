@@ -309,7 +309,9 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
         ),
         (
             "admits",
-            if volume.access.restricted {
+            if volume.share().is_some() {
+                "NFS clients in the listed networks"
+            } else if volume.access.restricted {
                 "listed initiators"
             } else {
                 "any initiator"
@@ -317,7 +319,13 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
             .into(),
         ),
         ("session", status::owner_words(&status, volume)),
-        ("protocol", volume.protocol().title().into()),
+        (
+            "protocol",
+            volume
+                .share()
+                .map_or(volume.protocol().title(), |_| "NFS 4.1")
+                .into(),
+        ),
         (
             "exported by",
             volume.export.clone().unwrap_or("none".into()),
@@ -361,6 +369,9 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
 }
 
 pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
+    if volume.share().is_some() {
+        return super::shares::print_mount(status, volume);
+    }
     let portals = status.view.portals(volume);
     if portals.is_empty() {
         return;

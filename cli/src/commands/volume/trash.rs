@@ -127,8 +127,13 @@ pub async fn undelete(config: Option<&Path>, args: UndeleteArgs) -> Outcome {
         .await?;
     let name = &volume.name;
     render::result(&json!({"undeleted": name, "id": volume.id}));
+    let hint = if volume.share().is_some() {
+        super::shares::sharing_hint(name)
+    } else {
+        format!("`cluster export-volume {name}` serves it")
+    };
     render::aside(format!(
-        "volume {name} is back, without its schedules; `cluster export-volume {name}` serves it"
+        "volume {name} is back, without its schedules; {hint}"
     ));
     if let Some(disk) = volume.labels().get(PROXMOX_DISK_LABEL) {
         render::aside(format!(

@@ -14,8 +14,10 @@ use tokio::time::{Instant, timeout};
 /// outlasts the last.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const LAST_DELAY: Duration = Duration::from_secs(30);
-/// A daemon that takes longer to stop is killed. The pod's grace period covers all three.
+/// A daemon that takes longer to stop is killed. The pod's grace period covers all four.
 const STOP_TIMEOUT: Duration = Duration::from_secs(35);
+/// The verb of the share agent.
+pub const SHARE_AGENT: &str = "shares";
 
 #[derive(Default)]
 pub struct Daemons {
@@ -53,11 +55,12 @@ impl Daemons {
         }
     }
 
-    /// The verb of a daemon that waits for its restart.
+    /// The verb of a daemon that waits for its restart. The share agent does not count, because the
+    /// gateway reports its absence where a share needs it.
     pub fn stopped(&self) -> Option<&'static str> {
         self.all
             .iter()
-            .find(|daemon| daemon.child.is_none())
+            .find(|daemon| daemon.child.is_none() && daemon.verb != SHARE_AGENT)
             .map(|daemon| daemon.verb)
     }
 

@@ -323,9 +323,10 @@ impl Pod {
         }
         let cluster = self.open_as_admin()?;
         let config = self.configure_gateway(&cluster).await?;
-        self.daemons
-            .borrow_mut()
-            .add("gateway", &config, Vec::new());
+        let mut running = self.daemons.borrow_mut();
+        running.add("gateway", &config, Vec::new());
+        // The agent stops first, and unmounts its shares while the gateway still serves.
+        running.add(daemons::SHARE_AGENT, &config, vec!["--enter-host".into()]);
         Ok(cluster)
     }
 

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
+use client_admin::admin::{ready_share_partner, share_state};
 use node_control::control::voters;
 use proto_base::id::NodeId;
 use proto_cluster::cluster::{
@@ -96,7 +97,8 @@ pub fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) ->
     let options = &volume.options;
     let needs_admin =
         options.encryption.is_encrypted() && !options.labels.contains_key(cli_csi::ENCRYPTED_LABEL);
-    if needs_admin || volume.access.entries.is_empty() || volume.is_withheld() {
+    let is_attached = !volume.access.entries.is_empty() || has_share_clients(volume);
+    if needs_admin || !is_attached || volume.is_withheld() {
         return false;
     }
     let report = status.session(volume).map(|session| &session.report);
@@ -110,6 +112,31 @@ pub fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) ->
                 .iter()
                 .any(|it| it.code == ReasonCode::PartnerUnlinked)
         })
+}
+
+fn has_share_clients(volume: &VolumeInfo) -> bool {
+    volume.share().is_some_and(|share| !share.allow.is_empty())
+}
+
+/// Why an attached share would not fail over from its owner `stopping` to its partner. An owner
+/// whose host cannot serve may stop, because its update may be the repair.
+pub fn share_obstacle(
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    stopping: &str,
+) -> Option<String> {
+    let is_unready = status
+        .share_host_faults(stopping)
+        .is_some_and(|faults| !faults.is_empty());
+    let is_broken = is_unready && share_state(status, volume).served().is_none();
+    if volume.export.as_deref() != Some(stopping) || !has_share_clients(volume) || is_broken {
+        return None;
+    }
+    let reason = ready_share_partner(status, volume).err()?;
+    Some(format!(
+        "share {} could not fail over: {}",
+        volume.name, reason.cause
+    ))
 }
 
 /// Answers every HTTP request with status 200, or with 503 and the obstacle. It never waits for the
@@ -152,7 +179,7 @@ pub(super) mod example;
 
 #[cfg(test)]
 mod tests {
-    use proto_cluster::cluster::{AccessEntry, Reason};
+    use proto_cluster::cluster::{AccessEntry, Reason, ShareOptions};
 
     use super::example::status;
     use super::*;
@@ -171,6 +198,21 @@ mod tests {
         assert_eq!(held(&status), [false, true]);
         status.view.volumes[0].lifecycle.reclaimable = true;
         assert_eq!(held(&status), [false, false]);
+    }
+
+    #[test]
+    fn attached_share_holds_its_owner_while_the_partner_is_not_known_to_be_ready() {
+        let status = status();
+        let held = |volume: &VolumeInfo| {
+            ["gateway-1", "gateway-2"].map(|name| share_obstacle(&status, volume, name).is_some())
+        };
+        let mut volume = status.view.volumes[0].clone();
+        volume.options.failover.partner = Some("gateway-2".into());
+        volume.options.share = Some(ShareOptions::default());
+        assert_eq!(held(&volume), [false, false]);
+        let share = volume.options.share.as_mut().unwrap();
+        share.allow.insert("10.0.0.7/32".parse().unwrap());
+        assert_eq!(held(&volume), [true, false]);
     }
 
     #[test]

@@ -76,7 +76,7 @@ fn invalid(why: impl ToString) -> Problem {
     Problem::new(Code::Invalid, why)
 }
 
-fn network(text: &str) -> Answer<IpNet> {
+pub(super) fn network(text: &str) -> Answer<IpNet> {
     let network = text
         .parse::<IpNet>()
         .or_else(|_| text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()));

@@ -18,7 +18,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(get_connection))
 }
 
-fn floating_ip(text: &str) -> Answer<Option<cluster::IpNet>> {
+pub(super) fn floating_ip(text: &str) -> Answer<Option<cluster::IpNet>> {
     let address = (text != "none").then(|| text.parse()).transpose();
     address.map_err(|_| {
         Problem::new(
@@ -109,7 +109,7 @@ pub(super) fn gateways(
     Ok(None)
 }
 
-fn gateway_request(gateway: Option<Name>, ha: Option<bool>) -> GatewayRequest {
+pub(super) fn gateway_request(gateway: Option<Name>, ha: Option<bool>) -> GatewayRequest {
     let partner = match ha {
         Some(true) => PartnerRequest::Any,
         Some(false) => PartnerRequest::Drop,

@@ -35,6 +35,7 @@ mod problem;
 mod repositories;
 mod schedules;
 mod settings;
+mod shares;
 mod slots;
 mod snapshots;
 mod space;
@@ -89,6 +90,7 @@ fn resources() -> Routes {
         checks::routes,
         exports::routes,
         access::routes,
+        shares::routes,
         snapshots::routes,
         schedules::routes,
         backups::routes,

@@ -1,6 +1,7 @@
 //! Everything that the live views show at one moment. The dashboard serves it as JSON, whose types
 //! are repeated in `dashboard/web/types.d.ts`. `None` means that a figure is unknown.
 
+use cli_api::shares::Share;
 use proto_base::id::VolumeId;
 use proto_cluster::disk_health::DiskHealth;
 use serde::{Serialize, Serializer};
@@ -171,6 +172,8 @@ pub(crate) struct Volume {
     pub replicas: u32,
     pub state: VolumeState,
     pub gateway: Option<String>,
+    /// `None` unless the volume is a share.
+    pub share: Option<Share>,
     pub io: Option<Io>,
     /// Over reads and writes, estimated from a histogram.
     pub p99_latency_us: Option<f64>,

@@ -113,6 +113,10 @@ impl<'a> Context<'a> {
             .map(|mirror| self.mirror(volume, mirror, session, &mut copies))
             .collect();
         let overview = Overview::of_volume(self.status, volume, self.areas, self.with_provisional);
+        let mut share = crate::share::describe(self.status, volume);
+        if !self.is_current {
+            share = share.map(crate::share::without_state);
+        }
         snapshot.volumes.push(Volume {
             id: volume.id,
             name: volume.name.clone(),
@@ -127,6 +131,7 @@ impl<'a> Context<'a> {
                 .owner()
                 .or(volume.export.as_deref())
                 .map(str::to_owned),
+            share,
             io: meter.and_then(|meter| meter.io),
             p99_latency_us: meter.and_then(|meter| meter.p99_latency_us),
             queue_depth: sample.map(|sample| sample.queue_depth),

@@ -164,6 +164,7 @@ impl Admin {
                 "an exclusive grant",
             )?;
         }
+        super::shares::check_not_share(volume)?;
         request.check_protocol(volume.protocol())?;
         let revision = self
             .store_entry(volume, entry, request.chap.as_ref(), grant)
@@ -180,6 +181,7 @@ impl Admin {
         initiator: &'a str,
     ) -> Operation<'a, Option<Chap>> {
         Box::pin(async move {
+            super::shares::check_not_share(volume)?;
             if !volume.access.restricted {
                 return Ok(None);
             }

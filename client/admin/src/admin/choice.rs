@@ -9,6 +9,7 @@ use proto_cluster::cluster::{
 use proto_cluster::level::FeatureLevel;
 
 use super::error::require_level;
+use super::shares::is_host_unready;
 use super::state::{is_up, may_be_up};
 use super::{Admin, ErrorKind, Result};
 
@@ -87,6 +88,8 @@ pub(super) struct Chooser<'a> {
     pub(super) floating: Option<IpNet>,
     /// The volume's protocol after the request.
     pub(super) protocol: Protocol,
+    /// Whether the volume is a share after the request.
+    pub(super) is_share: bool,
 }
 
 impl<'a> Chooser<'a> {
@@ -200,6 +203,7 @@ impl<'a> Chooser<'a> {
                     .find(|it| {
                         it.name != owner.name
                             && self.is_usable(&it.name)
+                            && !(self.is_share && is_host_unready(self.status, &it.name))
                             && Reach::of(owner, Some(it), self.floating).is_ok()
                     });
                 kept.or_else(|| self.best(Some(owner)))
@@ -243,6 +247,13 @@ impl<'a> Chooser<'a> {
             .map(|it| it.name.as_str())
             .filter(|it| self.is_usable(it))
             .collect();
+        // A share goes to an unready host only if there is no other.
+        let is_ready = |name: &&str| {
+            beside.is_none_or(|it| it.name != *name) && !is_host_unready(self.status, name)
+        };
+        if self.is_share && up.iter().any(is_ready) {
+            up.retain(is_ready);
+        }
         // A gateway behind a broken link would start the volume with fewer replicas. A loopback
         // portal is chosen for its host instead.
         let unreached = |name: &str| {
@@ -317,6 +328,7 @@ pub fn choose_gateway<'a>(
             volume: None,
             floating: None,
             protocol: Protocol::Iscsi,
+            is_share: false,
         }
         .owner(&request)?
         .name,

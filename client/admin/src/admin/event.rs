@@ -63,6 +63,10 @@ pub enum Step {
         awaited: String,
     },
     RestartingSurvivors,
+    StartingServer,
+    CheckingHost {
+        gateway: String,
+    },
 }
 
 impl fmt::Display for Step {
@@ -103,6 +107,8 @@ impl fmt::Display for Step {
             }
             Self::Reconnecting { awaited } => write!(f, "waiting for {awaited}"),
             Self::RestartingSurvivors => write!(f, "waiting for the survivors to restart"),
+            Self::StartingServer => write!(f, "waiting for its NFS server"),
+            Self::CheckingHost { gateway } => write!(f, "waiting for {gateway} to check its host"),
             Self::Flattening => write!(f, "copying the blocks of its origin"),
             Self::Transferring {
                 total_bytes: 0,

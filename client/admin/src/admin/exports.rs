@@ -132,7 +132,20 @@ impl Admin {
                     gateway: &owner,
                 })
                 .await?;
-            check_named_owner(state::volume(&served, &volume.name)?, &request.gateways)?;
+            let exported = state::volume(&served, &volume.name)?;
+            check_named_owner(exported, &request.gateways)?;
+            if exported.share().is_some()
+                && !exported.is_withheld()
+                && !state::is_locked(&served, exported)
+            {
+                if exported.options.failover.floating_ip != volume.options.failover.floating_ip {
+                    // The reports until then may be about the server at the old address.
+                    tokio::time::sleep(FLOATING_REPORT_LAG).await;
+                }
+                let shared = self.wait_share_served(volume.id).await?;
+                check_named_owner(state::volume(&shared, &volume.name)?, &request.gateways)?;
+                return Ok(shared);
+            }
             if request.floating_ip.flatten().is_some() {
                 return self
                     .wait_applied(Change::FloatingAddress {
@@ -496,10 +509,15 @@ pub(super) fn plan(
     let known = &volume.options.failover;
     let floating = request.floating_ip.unwrap_or(known.floating_ip);
     let protocol = request.protocol.unwrap_or(volume.protocol());
+    let is_share = volume.share().is_some();
+    if is_share && (protocol != Protocol::Nvme || request.read_only == Some(true)) {
+        let error = Error::from(Refused::from(BadValue::ShareNeedsWritableNvme));
+        return Err(error.next(format!("unshare volume {} first", volume.name)));
+    }
     if protocol == Protocol::Nvme {
         require_level(&status.view, FeatureLevel::NVME, "NVMe/TCP")?;
         // The members refuse this too, but only after the volume has been closed.
-        if floating.is_some() {
+        if floating.is_some() && !is_share {
             let message = format!(
                 "volume {} cannot have a floating address with NVMe/TCP",
                 volume.name
@@ -518,6 +536,7 @@ pub(super) fn plan(
         volume: Some(volume),
         floating,
         protocol,
+        is_share,
     }
     .choose(&request.gateways)?;
     let change = FailoverChange {

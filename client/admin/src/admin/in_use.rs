@@ -114,6 +114,11 @@ impl Admin {
             return Ok(());
         }
         let users = proto_base::text::escape_invisible(&users);
+        if volume.share().is_some() {
+            return Err(ErrorKind::InUse
+                .error(format!("volume {name} is in use: {users} is connected"))
+                .next("unmount the share there, or unexport the volume"));
+        }
         let error =
             ErrorKind::InUse.error(format!("volume {name} is in use: {users} is logged in"));
         Err(error.step(NextStep::LogOut {

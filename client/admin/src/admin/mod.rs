@@ -14,6 +14,7 @@
 //! | `volumes`, `exports`, `settings`, `resize`, `rename`, `recover`, `access`, `keys`, `verify` | operations on a volume |
 //! | `repeat` | creation that succeeds if the object already exists |
 //! | `import`, `exclusive` | writes an image to a volume; opens a volume while no initiator can use it |
+//! | `shares` | the state and the settings of NFS shares |
 //! | `snapshots` | snapshots, clones, rollback and schedules |
 //! | `backups` | repositories, backups, restores and standbys |
 //! | `disks` | replaces a disk of an LVM pool |
@@ -47,6 +48,7 @@ mod resize;
 mod rotation;
 mod security;
 mod settings;
+mod shares;
 mod snapshots;
 mod space;
 pub mod state;
@@ -97,6 +99,8 @@ pub use self::recover_cluster::{
 };
 pub use self::repeat::{Ensured, create_unless_found};
 pub use self::resize::{NewSize, ResizeCopy, ResizePlan, Resized, StartedResize};
+#[doc(hidden)]
+pub use self::shares::{ShareState, ShareVolume, ready_share_partner, share_state};
 pub use self::snapshots::{
     CloneVolume, CreateSnapshot, ListedSnapshot, NewName, PlannedClone, PlannedSnapshot,
     SnapshotName,

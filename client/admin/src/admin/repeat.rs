@@ -193,7 +193,7 @@ impl Differences {
             switch(volume.options.encryption.is_encrypted()),
             switch(*encrypted),
         );
-        all.0.extend(volume.options.differences(options));
+        all.options(volume, options.clone());
         all.require(volume.access.restricted || !options.restricted, ADMITS_ANY);
         all.gateways(volume, gateways.as_ref());
         all
@@ -216,14 +216,18 @@ impl Differences {
                 ..spec.clone()
             },
         );
-        all.0.extend(
-            clone
-                .options
-                .differences(&clone.options.inherited().changed(change)),
-        );
+        all.options(clone, clone.options.inherited().changed(change));
         all.require(clone.access.restricted || !change.restrict, ADMITS_ANY);
         all.gateways(clone, gateways.as_ref());
         all
+    }
+
+    /// A share's list of networks is not compared, because it changes as clients come and go.
+    fn options(&mut self, volume: &VolumeInfo, mut wanted: VolumeOptions) {
+        if let (Some(found), Some(share)) = (volume.share(), &mut wanted.share) {
+            share.allow.clone_from(&found.allow);
+        }
+        self.0.extend(volume.options.differences(&wanted));
     }
 
     fn geometry(&mut self, volume: &VolumeInfo, wanted: &CloneSpec) {

@@ -326,6 +326,9 @@ pub(super) fn plan(
         spec.stripes = VolumeSpec::DEFAULT_STRIPES;
     }
     spec.options.failover.partner = None;
+    if spec.options.share.is_some() {
+        require_level(&status.view, FeatureLevel::SHARES, "a share")?;
+    }
     let protocol = spec.options.protocol;
     if protocol == Protocol::Nvme {
         require_level(&status.view, FeatureLevel::NVME, "NVMe/TCP")?;
@@ -338,6 +341,7 @@ pub(super) fn plan(
             volume: None,
             floating,
             protocol,
+            is_share: spec.options.share.is_some(),
         }
         .choose(&gateways)?;
         spec.export = Some(owner);

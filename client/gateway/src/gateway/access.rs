@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use client_control::control::ControlClient;
 use client_export::access::Policy;
 use client_export::table::{SessionInfo, SessionTable};
-use proto_cluster::cluster::{ChapSecrets, ClusterView, VolumeAccess};
+use proto_cluster::cluster::{
+    ChapSecrets, ClusterView, SHARE_HOST_PREFIX, VolumeAccess, VolumeInfo,
+};
 use proto_grpc::pb::{self, initiators_server};
 use tokio::sync::Notify;
 use tonic::{Request, Response, Status};
@@ -26,12 +28,25 @@ struct State {
     secrets: BTreeMap<String, ChapSecrets>,
     /// The targets that lack a secret.
     awaiting: Vec<String>,
+    /// The shares that are open here, by target name. Each admits at most its current mount.
+    mounts: BTreeMap<String, Policy>,
 }
 
 /// An access list that came with a session.
 struct SessionList {
     revision: u64,
     list: VolumeAccess,
+}
+
+/// The list that the gateway applies. No host may write beneath a share's file system.
+pub(super) fn list_of(volume: &VolumeInfo) -> VolumeAccess {
+    match volume.share() {
+        Some(_) => VolumeAccess {
+            restricted: true,
+            entries: Vec::new(),
+        },
+        None => volume.access.clone(),
+    }
 }
 
 pub(super) struct Access {
@@ -78,7 +93,7 @@ impl Access {
         {
             state
                 .lists
-                .insert(view.target_name(volume), volume.access.clone());
+                .insert(view.target_name(volume), list_of(volume));
         }
         state.revision = view.revision;
         self.update(&mut state);
@@ -100,6 +115,25 @@ impl Access {
             );
             if state.lists.get(target) != Some(list) {
                 self.update(&mut state);
+            }
+        }
+    }
+
+    /// Admits a share's mount, or with `None` ends it for good (F2).
+    pub(super) fn set_mount(&self, target: &str, policy: Option<Policy>) {
+        let mut state = self.state();
+        let has_ended = policy.is_none();
+        state.mounts.remove(target);
+        state
+            .mounts
+            .extend(policy.map(|it| (target.to_owned(), it)));
+        self.enforce(&mut state);
+        // The table keeps the sessions of a target that has lost its list.
+        if has_ended {
+            for session in self.table.sessions() {
+                if session.target == target && session.initiator.starts_with(SHARE_HOST_PREFIX) {
+                    self.table.disconnect(target, &session.initiator);
+                }
             }
         }
     }
@@ -126,6 +160,7 @@ impl Access {
             lists,
             secrets,
             awaiting,
+            mounts,
             ..
         }: &mut State,
     ) {
@@ -142,7 +177,7 @@ impl Access {
             .filter_map(|entry| Some(&entry.chap.as_ref()?.sealed))
             .collect();
         secrets.retain(|sealed, _| used.contains(sealed));
-        let policies: BTreeMap<_, _> = lists
+        let mut policies: BTreeMap<_, _> = lists
             .iter()
             .map(|(target, list)| (target.clone(), Policy::new(list.clone(), secrets)))
             .collect();
@@ -151,6 +186,7 @@ impl Access {
             .filter(|(_, it)| it.awaits_secrets())
             .map(|(target, _)| target.clone())
             .collect();
+        policies.extend(mounts.clone());
         self.table.restrict(policies);
     }
 
@@ -190,7 +226,10 @@ impl Access {
     ) -> Response<pb::InitiatorSessions> {
         // Under this lock, the sessions reflect the revision.
         let state = self.state();
-        let sessions = sessions().into_iter().map(|session| pb::InitiatorSession {
+        let mut sessions = sessions();
+        // A share's server comes and goes with the volume's session, so it is not a user.
+        sessions.retain(|session| !session.initiator.starts_with(SHARE_HOST_PREFIX));
+        let sessions = sessions.into_iter().map(|session| pb::InitiatorSession {
             target: session.target,
             initiator: session.initiator,
             alias: session.alias,

@@ -142,7 +142,7 @@ impl Drop for KeyText {
 pub async fn ask(dir: &Path, trusts: impl Fn(u32) -> bool, request: &Request) -> io::Result<Reply> {
     let exchange = async {
         let dir = File::open(dir)?;
-        let mut stream = UnixStream::connect(socket_in(&dir)).await?;
+        let mut stream = UnixStream::connect(socket_in(&dir, SOCKET_FILE)).await?;
         let user = stream.peer_cred()?.uid();
         if !trusts(user) {
             return Err(io::Error::other(format!(
@@ -156,8 +156,8 @@ pub async fn ask(dir: &Path, trusts: impl Fn(u32) -> bool, request: &Request) ->
 }
 
 /// A socket's address holds only 107 bytes, so it names the open directory instead of its path.
-fn socket_in(dir: &File) -> PathBuf {
-    format!("/proc/self/fd/{}/{SOCKET_FILE}", dir.as_raw_fd()).into()
+pub(super) fn socket_in(dir: &File, name: &str) -> PathBuf {
+    format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()).into()
 }
 
 async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
@@ -178,10 +178,10 @@ async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> 
         .map_err(|_| io::Error::other("the message is incomplete, or of another version"))
 }
 
-fn bind(dir: &Path) -> io::Result<UnixListener> {
+pub(super) fn bind(dir: &Path, name: &str) -> io::Result<UnixListener> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let dir = File::open(dir)?;
-    let path = socket_in(&dir);
+    let path = socket_in(&dir, name);
     if std::os::unix::net::UnixStream::connect(&path).is_ok() {
         return Err(io::Error::other("another gateway uses this directory"));
     }
@@ -198,7 +198,7 @@ pub(super) fn listen(shared: &Arc<Shared>) -> JoinSet<()> {
         let warn = |error: &io::Error| {
             tracing::warn!(dir = %dir.display(), %error, "no local socket: `unlock-volume` needs a usable `state` directory");
         };
-        bind(dir).inspect_err(warn).ok()
+        bind(dir, SOCKET_FILE).inspect_err(warn).ok()
     });
     listener
         .map(|listener| accept(shared.clone(), listener))

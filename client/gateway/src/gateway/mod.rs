@@ -11,6 +11,7 @@
 //! - `access`: the volumes' access lists and CHAP secrets;
 //! - `freshness`: confirms with the leader that the gateway has the latest metadata;
 //! - `floating`: holds the floating addresses of the volumes that it owns;
+//! - `shares`: tells this host's share agent what to serve, and admits its mounts;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
 //! - `known_hosts`: stores which volume each host was using; `host_records` shares that with the
 //!   other gateways;
@@ -37,6 +38,8 @@ mod partner;
 mod remote;
 mod service;
 pub mod session;
+#[doc(hidden)]
+pub mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -108,6 +111,7 @@ struct Shared {
     /// The volumes that this gateway offers to initiators under a valid lease.
     leased: watch::Sender<BTreeSet<VolumeId>>,
     floating_problems: floating::Problems,
+    shares: shares::Shares,
     promotions: partner::Promotions,
     /// Reference counts of the volumes that a verify or scrub holds open, exported or not.
     pinned: Mutex<BTreeMap<VolumeId, usize>>,
@@ -132,6 +136,7 @@ impl Shared {
         lease
             .warnings
             .extend(self.floating_problems.of(lease.volume));
+        self.shares.add_to_report(&mut lease);
         lease.locked = self.keys.why_locked(&session.volume);
         lease
     }
@@ -263,8 +268,10 @@ async fn serve(
         tls: tls.clone(),
         ..ControlConfig::new(config.members.clone())
     });
+    let access = access::Access::new(config.name.clone(), table.clone(), local_policy);
     let shared = Arc::new(Shared {
-        access: access::Access::new(config.name.clone(), table.clone(), local_policy),
+        shares: shares::Shares::new(config.name.clone(), access.clone()),
+        access,
         table,
         applied: watch::Sender::default(),
         front_ends,
@@ -292,6 +299,7 @@ async fn serve(
         config,
     });
     let _local = local::listen(&shared);
+    let _shares = shares::start(&shared);
     let host_file = shared
         .config
         .state
@@ -336,12 +344,13 @@ async fn serve(
     // link is slow.
     let rounds = (!shared.config.remote).then(|| tokio::spawn(freshness::run(shared.clone())));
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
-    let host_reports = tokio::spawn(
-        shared
-            .control
-            .clone()
-            .report_own_host(shared.config.name.clone()),
-    );
+    let host_reports = tokio::spawn(shared.control.clone().report_own_host(
+        shared.config.name.clone(),
+        {
+            let shared = shared.clone();
+            Box::new(move || shared.shares.host_faults())
+        },
+    ));
     let mut owners = BTreeMap::new();
     let mut fronts = partner::Fronts::default();
     tokio::select! {

@@ -140,9 +140,11 @@ async fn serve(
     let id = opened.volume.id;
     let epoch = opened.epoch;
     let target = views.borrow().target_name(&opened.volume);
-    shared
-        .access
-        .adopt(&target, opened.revision, &opened.volume.access);
+    shared.access.adopt(
+        &target,
+        opened.revision,
+        &super::access::list_of(&opened.volume),
+    );
     let (mut driver, setup) = match SessionDriver::new(
         &shared.control,
         shared.config.name.clone(),
@@ -185,6 +187,7 @@ async fn serve(
             }
         });
     let volume = opened.volume.clone();
+    shared.shares.open(opened, &target, &lease.until);
     let session = OpenSession {
         target,
         epoch,
@@ -207,6 +210,7 @@ async fn serve(
     };
     let end = driver.run(&mut hosts).await;
     shared.sessions().remove(&id);
+    shared.shares.close(id);
     end
 }
 
@@ -267,13 +271,28 @@ impl SessionUser for Hosts<'_> {
     }
 
     fn apply(&mut self, action: HostAction) {
+        let id = self.opened.volume.id;
         match action {
-            HostAction::Offer => self.export.offer(),
-            HostAction::Withdraw => self.export.withdraw(),
+            HostAction::Offer => {
+                self.export.offer();
+                self.shared.shares.offer(id);
+            }
+            HostAction::Withdraw => {
+                self.export.withdraw();
+                self.shared.shares.withdraw(id);
+            }
             HostAction::Disconnect => {
                 let volume = &self.opened.volume.name;
                 tracing::warn!(%volume, "cut off from the cluster: dropping initiators so that they fail over");
                 self.export.expel();
+            }
+            HostAction::Close if self.opened.volume.share().is_some() => {
+                let shared = self.shared.clone();
+                let export = self.export.clone();
+                tokio::spawn(async move {
+                    shared.shares.await_unmount(id).await;
+                    export.close();
+                });
             }
             HostAction::Close => self.export.close(),
         }

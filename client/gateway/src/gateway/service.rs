@@ -274,6 +274,12 @@ impl gateway_server::Gateway for Service {
             let (Ok(sample), Ok(initiators)) = (counters.await, initiators.await) else {
                 continue;
             };
+            let names = || initiators.into_iter().map(|it| it.initiator).collect();
+            let initiators = self
+                .shared
+                .shares
+                .clients(sample.volume)
+                .unwrap_or_else(names);
             volumes.push(pb::VolumeStats {
                 volume: sample.volume.into(),
                 epoch: sample.epoch.0,
@@ -289,10 +295,7 @@ impl gateway_server::Gateway for Service {
                 longest_stall_us: sample.longest_stall_us,
                 checksum_errors: sample.checksum_errors,
                 iscsi_sessions: initiators.len() as u32,
-                initiators: initiators
-                    .into_iter()
-                    .map(|session| session.initiator)
-                    .collect(),
+                initiators,
             });
         }
         Ok(Response::new(pb::GatewayStats {

@@ -9,9 +9,11 @@ use super::login::status;
 pub(super) fn refusal(denial: Denial) -> (u16, &'static str) {
     let status = match denial {
         Denial::Unlisted | Denial::WrongNetwork => status::AUTHORIZATION,
-        Denial::SecretPending | Denial::ListPending | Denial::ListChanged | Denial::ListStale => {
-            status::UNAVAILABLE
-        }
+        Denial::SecretPending
+        | Denial::ListPending
+        | Denial::ListChanged
+        | Denial::ListStale
+        | Denial::StaleMount => status::UNAVAILABLE,
         Denial::TooManySessions => status::OUT_OF_RESOURCES,
     };
     (status, denial.reason())

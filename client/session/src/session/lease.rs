@@ -13,7 +13,7 @@ use client_engine::volume::VolumeCommand;
 use proto_base::id::{Epoch, VolumeId};
 use proto_base::limits::LEASE_RENEW_MS;
 use proto_cluster::cluster::{
-    Reason, RenewalOutcome, RenewalResult, SessionRenewal, SessionReport,
+    Reason, RenewalOutcome, RenewalResult, ServedShare, SessionRenewal, SessionReport,
 };
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -48,6 +48,8 @@ pub struct Lease {
     pub warnings: Vec<Reason>,
     /// Why the volume is locked.
     pub locked: Option<Reason>,
+    /// Set while the volume's share is served.
+    pub share: Option<ServedShare>,
     pub(super) unrecorded: Arc<Mutex<Unrecorded>>,
     /// The leader has left this session out of its last answer, as it does during a hand-over.
     pub(super) is_withheld: watch::Sender<bool>,
@@ -75,6 +77,7 @@ impl Lease {
             commands,
             warnings: Vec::new(),
             locked: None,
+            share: None,
             unrecorded: Arc::default(),
             is_withheld: watch::Sender::default(),
             opened_ms: now_ms(),
@@ -105,6 +108,7 @@ impl Lease {
                 .chain(self.warnings.iter().cloned())
                 .collect(),
             locked: self.locked.clone(),
+            share: self.share,
         };
         let waits = mirrors.is_empty() || mirrors.iter().any(|mirror| mirror.waits.is_some());
         let report = reporter.report((volume, epoch), now, sample);

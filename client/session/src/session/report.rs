@@ -6,7 +6,7 @@ use client_engine::mirror::{FaultReason, MirrorStatus, ReplicaStatus, Standing};
 use proto_base::id::{Epoch, ReplicaId, VolumeId};
 use proto_cluster::cluster::{
     MAX_WARNINGS, MirrorReport, Reason, ReasonCode, ReplicaCondition, ReplicaReport,
-    SLOW_REQUEST_MS, SessionReport,
+    SLOW_REQUEST_MS, ServedShare, SessionReport,
 };
 use proto_frame::frame::Code;
 
@@ -19,6 +19,7 @@ pub(super) struct SessionSample<'a> {
     pub lease_until: u64,
     pub warnings: Vec<Reason>,
     pub locked: Option<Reason>,
+    pub share: Option<ServedShare>,
 }
 
 /// One moment on both clocks. Later steps of the wall clock do not affect reports.
@@ -139,6 +140,7 @@ impl Reporter {
                 .chain(sample.locked)
                 .collect(),
             sent_unix_ms: 0,
+            share: sample.share,
         }
     }
 
@@ -243,6 +245,7 @@ mod tests {
         lease_until: 9_000,
         warnings: Vec::new(),
         locked: None,
+        share: None,
     };
 
     #[test]

@@ -80,7 +80,7 @@ spec:
     - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
     - {key: node.kubernetes.io/out-of-service, operator: Exists}
   {{- if $stores }}
-  # The pod loads nvme-tcp with the host's modprobe.
+  # The pod loads nvme-tcp and nfsd with the host's modprobe.
   hostPID: true
   {{- else }}
     - {key: node-role.kubernetes.io/control-plane, operator: Exists}
@@ -88,7 +88,7 @@ spec:
     - {key: node-role.kubernetes.io/etcd, operator: Exists}
     - {key: CriticalAddonsOnly, operator: Exists}
   {{- end }}
-  terminationGracePeriodSeconds: 120
+  terminationGracePeriodSeconds: 150
   containers:
     - {{ include "md99.storageContainer" (list $ "kubernetes-storage" (print $storage.stateDir (ternary "" "/witness" $stores))) | indent 6 | trim }}
         - --node=$(NODE_NAME)

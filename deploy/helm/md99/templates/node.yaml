@@ -4,7 +4,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata: {{- include "md99.metadata" (list . "node") | nindent 2 }}
 spec:
-  # Sessions and mounts belong to the host, so replacing this pod interrupts no I/O.
+  # Sessions and mounts belong to the host, so replacing this pod fails no I/O. That of shares waits for the next pod.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 10%}

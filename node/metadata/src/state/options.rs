@@ -1,10 +1,11 @@
 //! Changes and validates the options of a volume.
 
 mod encryption;
-mod failover;
+pub(super) mod failover;
 mod protocol;
 mod qos;
 mod scsi;
+pub(super) mod share;
 
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::*;
@@ -20,6 +21,7 @@ pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refused> {
         failover::check,
         encryption::check,
         protocol::check,
+        share::check,
     ]
     .iter()
     .try_for_each(|check| check(volume))?;
@@ -43,13 +45,17 @@ impl Metadata {
                 .require(class, volume.replicas)?;
         }
         let has_new_protocol = protocol::change(&mut volume, asked.protocol)?;
+        let has_new_use = share::check_change(&volume, &asked.share)?;
         failover::change(self, &mut volume, asked.failover.clone())?;
         encryption::change(self, &mut volume, asked.encryption.clone())?;
         volume.access.restricted |= asked.restrict;
         volume.options = volume.options.changed(&asked);
+        if has_new_use {
+            share::begin(self, &mut volume)?;
+        }
         check(&volume)?;
         change.set(self.volumes.get_mut(id)?, volume);
-        if has_new_protocol {
+        if has_new_protocol || has_new_use {
             // A maintenance session would serve hosts once the volume is exported.
             self.volumes.end_session(id);
             self.cancel_if_orphaned(id, change);

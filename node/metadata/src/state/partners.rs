@@ -33,6 +33,13 @@ pub enum PartnersCommand {
         lost: String,
         successor: String,
     },
+    /// The owner of the session `epoch` records a step of the volume's share.
+    #[doc(hidden)]
+    StepShare {
+        volume: VolumeId,
+        epoch: Epoch,
+        step: ShareStep,
+    },
 }
 
 impl PartnersCommand {
@@ -40,6 +47,7 @@ impl PartnersCommand {
         match self {
             Self::TakeOver { .. } => FeatureLevel::VOLUME_OPTIONS,
             Self::Replace { .. } => FeatureLevel::GATEWAY_REPLACEMENT,
+            Self::StepShare { .. } => FeatureLevel::SHARES,
         }
     }
 }
@@ -92,7 +100,41 @@ impl Metadata {
                 lost,
                 successor,
             } => self.replace_gateway(volume, &expected, &lost, successor, change),
+            PartnersCommand::StepShare {
+                volume,
+                epoch,
+                step,
+            } => self.step_share(volume, epoch, step, change),
         }
+    }
+
+    fn step_share(
+        &mut self,
+        volume: VolumeId,
+        epoch: Epoch,
+        step: ShareStep,
+        change: &mut Change,
+    ) -> Result<Answer, Refused> {
+        let volume = self.volumes.owned(volume, epoch)?;
+        let Some(share) = &mut volume.options.share else {
+            let volume = volume.name.clone();
+            return Err(BadValue::NotAShare { volume }.into());
+        };
+        match step {
+            ShareStep::Prepared { checked_ip } => {
+                change.set(&mut share.is_blank, false);
+                change.set(&mut share.checked_ip, checked_ip);
+            }
+            ShareStep::Yield => {
+                // A repeated request must not swap the roles back.
+                let is_owner = volume.export.as_deref() == volume.session.owner();
+                if is_owner && let Some(partner) = volume.partner().map(str::to_owned) {
+                    assign(volume, Some(partner), volume.export.clone());
+                    change.mark();
+                }
+            }
+        }
+        Ok(Answer::Done)
     }
 
     fn replace_gateway(

@@ -81,6 +81,12 @@ impl Metadata {
         } else {
             session.epoch.next()
         };
+        // The client may write to the volume (F1).
+        if is_library_client(&gateway)
+            && let Some(share) = &mut volume.options.share
+        {
+            share.is_blank = false;
+        }
         let state = SessionState::Open { gateway };
         volume.session = VolumeSession {
             epoch,

@@ -8,6 +8,7 @@ use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 use proto_placement::rooms::{Rooms, is_thick, rooms_beside};
 
+use super::options::{failover, share};
 use super::{Answer, Change, MIN_RESYNC_LIMIT, Metadata};
 use crate::command::PlannedMirror;
 use crate::placement::{Space, check_spec, mirror_size};
@@ -24,6 +25,24 @@ impl Metadata {
     #[doc(hidden)]
     pub fn rooms(&self) -> Rooms {
         rooms_beside(&self.view_without_volumes(), self.volumes.iter())
+    }
+
+    /// Creates a volume that is neither a clone nor a restored backup. Only such a share is
+    /// formatted (F1).
+    pub(super) fn create_blank_volume(
+        &mut self,
+        id: VolumeId,
+        spec: VolumeSpec,
+        mirrors: Vec<PlannedMirror>,
+        unix_ms: u64,
+        change: &mut Change,
+    ) -> Result<Answer, Refused> {
+        let snapshots = VolumeSnapshots::default();
+        let answer = self.create_volume(id, spec, mirrors, snapshots, unix_ms, change)?;
+        if let Some(share) = &mut self.volumes.get_mut(id)?.options.share {
+            share.is_blank = true;
+        }
+        Ok(answer)
     }
 
     pub(super) fn create_volume(
@@ -57,7 +76,7 @@ impl Metadata {
             in_sync: InSyncSet::default(),
             healing: Default::default(),
         });
-        let volume = VolumeInfo {
+        let mut volume = VolumeInfo {
             id,
             name: spec.name,
             size: spec.size,
@@ -90,6 +109,11 @@ impl Metadata {
             snapshots,
             lifecycle: Default::default(),
         };
+        // Members of earlier releases accept a taken address for any other new volume.
+        if volume.share().is_some() {
+            failover::check_unused(self, &volume, volume.options.failover.floating_ip)?;
+            share::begin(self, &mut volume)?;
+        }
         super::options::check(&volume)?;
         self.volumes.insert(volume);
         change.mark();

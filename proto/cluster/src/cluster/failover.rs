@@ -205,6 +205,8 @@ impl ClusterView {
         let floating = owner
             .as_ref()
             .zip(failover.floating_ip)
+            // A share's address leads to its NFS server.
+            .filter(|_| volume.share().is_none())
             .and_then(|(owner, ip)| {
                 let address =
                     SocketAddr::new(ip.addr(), address::split(&owner.address)?.1).to_string();

@@ -41,6 +41,10 @@ pub struct VolumeOptions {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub class: PoolClass,
+    /// Needs feature level 6.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub share: Option<ShareOptions>,
 }
 
 /// Changes of a volume's options, which are applied together or not at all. The default changes
@@ -77,6 +81,10 @@ pub struct OptionsChange {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub class: Option<PoolClass>,
+    /// Needs feature level 6.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub share: ShareChange,
 }
 
 #[doc(hidden)]
@@ -85,7 +93,7 @@ impl VolumeOptions {
     ///
     /// A copy inherits what its contents depend on, its protocol and the settings for performance.
     /// It inherits no labels, and nothing about hosts: no access list, reservation, write
-    /// protection or second gateway.
+    /// protection, second gateway or share.
     #[must_use]
     pub fn inherited(&self) -> Self {
         let Self {
@@ -99,6 +107,7 @@ impl VolumeOptions {
             restricted: _,
             links,
             class,
+            share: _,
         } = self;
         Self {
             qos: qos.clone(),
@@ -111,6 +120,7 @@ impl VolumeOptions {
             restricted: false,
             links: *links,
             class: *class,
+            share: None,
         }
     }
 
@@ -131,6 +141,7 @@ impl VolumeOptions {
             restrict: _,
             links,
             class,
+            share,
         } = change;
         let mut new_labels = self.labels.clone();
         labels.clone().apply(&mut new_labels);
@@ -145,6 +156,7 @@ impl VolumeOptions {
             restricted: self.restricted,
             links: self.links.changed(*links),
             class: class.unwrap_or(self.class),
+            share: share.applied_to(self.share.as_ref()),
         }
     }
 
@@ -202,10 +214,17 @@ impl VolumeOptions {
                     node_timeout_ms: _,
                 },
             class,
+            share,
         } = self;
         vec![
             ("the protocol", protocol.to_string()),
             ("the class", class.to_string()),
+            (
+                "the share",
+                share
+                    .as_ref()
+                    .map_or("off".to_owned(), ShareOptions::summary),
+            ),
             ("the write path", path.to_string()),
             ("read-from", read_from.to_string()),
             ("the node timeout in ms", links.node_timeout().to_string()),
@@ -263,6 +282,7 @@ impl VolumeOptions {
                     node_timeout_ms,
                 },
             class,
+            share,
         } = self;
         highest_used(&[
             (*protocol != Protocol::Iscsi, FeatureLevel::NVME),
@@ -272,6 +292,7 @@ impl VolumeOptions {
                 FeatureLevel::LINK_OPTIONS,
             ),
             (!is_default(class), FeatureLevel::POOL_CLASSES),
+            (share.is_some(), FeatureLevel::SHARES),
             (!labels.is_empty(), FeatureLevel::LABELS),
             (!is_default(self), FeatureLevel::VOLUME_OPTIONS),
         ])
@@ -326,6 +347,7 @@ impl OptionsChange {
                     node_timeout_ms,
                 },
             class,
+            share,
         } = self;
         highest_used(&[
             (protocol.is_some(), FeatureLevel::NVME),
@@ -335,6 +357,7 @@ impl OptionsChange {
                 FeatureLevel::LINK_OPTIONS,
             ),
             (class.is_some(), FeatureLevel::POOL_CLASSES),
+            (!is_default(share), FeatureLevel::SHARES),
             (!is_default(labels), FeatureLevel::LABELS),
             (true, FeatureLevel::VOLUME_OPTIONS),
         ])

@@ -138,6 +138,13 @@ words! {
         KeyMismatch = "key-mismatch",
         KeyUnexpected = "key-unexpected",
 
+        // A share.
+        ShareStarting = "share-starting",
+        ShareNotServed = "share-not-served",
+        ShareHostUnready = "share-host-unready",
+        ShareNearlyFull = "share-nearly-full",
+        ShareUpkeepFailed = "share-upkeep-failed",
+
         // A volume's snapshots.
         SnapshotSpaceLow = "snapshot-space-low",
         SnapshotSpaceFull = "snapshot-space-full",

@@ -131,6 +131,10 @@ pub struct SessionReport {
     /// `blocked`, `warnings` and `locked` with their codes.
     #[serde(default)]
     pub reasons: Vec<Reason>,
+    /// Set while the volume's share is served.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<super::ServedShare>,
 }
 
 impl SessionReport {

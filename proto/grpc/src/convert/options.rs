@@ -16,6 +16,7 @@ impl TryFrom<pb::VolumeOptions> for VolumeOptions {
             restricted: pb.restricted,
             class: read_class(&pb.pool_class)?,
             links: read_document("links", &pb.links)?,
+            share: read_document("share", &pb.share)?,
         })
     }
 }
@@ -32,6 +33,7 @@ impl From<VolumeOptions> for pb::VolumeOptions {
             restricted: value.restricted,
             pool_class: write_class(value.class),
             links: write_document(&value.links),
+            share: write_document(&value.share),
         }
     }
 }
@@ -50,6 +52,7 @@ impl TryFrom<pb::OptionsChange> for OptionsChange {
             restrict: pb.restrict,
             class: pb.pool_class.as_deref().map(read_class).transpose()?,
             links: read_document("links", &pb.links)?,
+            share: read_document("share", &pb.share)?,
         })
     }
 }
@@ -66,6 +69,7 @@ impl From<OptionsChange> for pb::OptionsChange {
             restrict: value.restrict,
             pool_class: value.class.map(write_class),
             links: write_document(&value.links),
+            share: write_document(&value.share),
         }
     }
 }
@@ -81,7 +85,7 @@ pub fn unless_default<P, T: Default + PartialEq + Into<P>>(value: T) -> Option<P
 }
 
 /// Decodes a JSON field that is empty for the default value.
-fn read_document<T: Default + serde::de::DeserializeOwned>(
+pub(super) fn read_document<T: Default + serde::de::DeserializeOwned>(
     field: &'static str,
     bytes: &[u8],
 ) -> Checked<T> {
@@ -92,7 +96,7 @@ fn read_document<T: Default + serde::de::DeserializeOwned>(
     }
 }
 
-fn write_document<T: Default + PartialEq + serde::Serialize>(value: &T) -> Vec<u8> {
+pub(super) fn write_document<T: Default + PartialEq + serde::Serialize>(value: &T) -> Vec<u8> {
     if is_default(value) {
         Vec::new()
     } else {

@@ -1,5 +1,6 @@
 //! Conversion of the gateways' reports and the cluster's status.
 
+use super::options::{read_document, write_document};
 use super::*;
 
 /// A report is truncated and not refused, because it travels with a lease renewal.
@@ -177,6 +178,7 @@ impl TryFrom<pb::SessionReport> for SessionReport {
             sent_unix_ms: pb.sent_unix_ms,
             locked: filled(cut(pb.locked)),
             reasons: reasons(pb.reasons, MAX_WARNINGS + 2),
+            share: read_document("share", &pb.share).unwrap_or_default(),
         };
         // Every sentence gets a reason, also in an older gateway's report.
         let reasons = report
@@ -196,6 +198,7 @@ impl From<SessionReport> for pb::SessionReport {
             warnings: s.warnings,
             sent_unix_ms: s.sent_unix_ms,
             locked: s.locked.unwrap_or_default(),
+            share: write_document(&s.share),
             reasons: into_all(s.reasons),
         }
     }

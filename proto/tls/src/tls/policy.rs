@@ -53,7 +53,7 @@ pub fn callers(path: &str) -> Callers {
         "Healing/RecordUnverified" => Callers::Gateways,
 
         "Partners/TakeOver" | "Partners/LastHeard" | "Forwarding/Link" => Callers::Gateways,
-        "HostRecords/Share" => Callers::Gateways,
+        "Partners/StepShare" | "HostRecords/Share" => Callers::Gateways,
 
         "Remote/Listen" | "Remote/Answer" | "Remote/SetRemoteExport" => Callers::Gateways,
 

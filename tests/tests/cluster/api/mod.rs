@@ -7,6 +7,7 @@ mod manual;
 mod outage;
 mod resize;
 mod roles;
+mod shares;
 mod tenants;
 
 use serde_json::{Value, json};

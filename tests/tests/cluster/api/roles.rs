@@ -199,6 +199,17 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
         204,
         Owner,
     ),
+    ("GET", "/shares", "", 200, Allowed),
+    // The network is malformed, so the volume does not become a share.
+    (
+        "PUT",
+        "/volumes/{volume}/share",
+        r#"{"allow": ["everyone"]}"#,
+        409,
+        Denied,
+    ),
+    ("PATCH", "/volumes/{volume}/share", "{}", 409, Owner),
+    ("DELETE", "/volumes/{volume}/share", "", 409, Denied),
     ("GET", "/sessions", "", 200, Allowed),
     // No initiator is logged in.
     (

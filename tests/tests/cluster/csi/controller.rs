@@ -101,12 +101,12 @@ fn invalid_claims_are_refused_before_the_api_is_called() {
     });
     let shared = VolumeCapability {
         access_mode,
-        ..file_system("ext4")
+        ..file_system("xfs")
     };
     refused(
         driver.create(request("bad", shared, &[])),
         Code::InvalidArgument,
-        "volumeMode: Block",
+        "holds ext4",
     );
 }
 

@@ -17,6 +17,7 @@ mod failures;
 mod kubernetes;
 mod moving;
 mod node;
+mod shares;
 mod specification;
 mod unattended;
 mod worker;

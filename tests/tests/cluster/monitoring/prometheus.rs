@@ -230,7 +230,7 @@ async fn alerts_fire_and_the_dashboard_has_data_when_a_node_dies_and_a_pool_fill
         prometheus.await_series(query);
     }
     // No host has a fault here. A unit test of the metrics covers that series, and those of
-    // backups.
+    // backups and shares.
     let is_absent = |name: &str| {
         [
             "host_problem",
@@ -240,6 +240,7 @@ async fn alerts_fire_and_the_dashboard_has_data_when_a_node_dies_and_a_pool_fill
             "restor",
             "standby",
             "repository",
+            "md99_share_",
         ]
         .iter()
         .any(|it| name.contains(it))

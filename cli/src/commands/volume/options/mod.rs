@@ -11,7 +11,7 @@ mod write_path;
 use clap::Args;
 use proto_cluster::cluster::{
     EncryptionChange, EncryptionOptions, LabelsChange, OptionsChange, PoolClass, Protocol,
-    VolumeInfo, VolumeOptions, is_default,
+    ShareChange, VolumeInfo, VolumeOptions, is_default,
 };
 
 use crate::commands::labels;
@@ -57,6 +57,7 @@ impl Create {
             encryption: EncryptionOptions::default(),
             // `allow-initiator` restricts a volume.
             restricted: false,
+            share: None,
         })
     }
 }
@@ -96,6 +97,7 @@ impl Set {
             labels: LabelsChange::default(),
             protocol: None,
             restrict: false,
+            share: ShareChange::default(),
         })
     }
 }
@@ -104,7 +106,7 @@ type Describe = fn(&VolumeInfo) -> Vec<String>;
 
 /// The groups of options in the order of their display, each with whether `change` leaves it alone.
 /// The protocol and the access list are shown with the volume's target.
-fn groups(change: &OptionsChange) -> [(bool, Describe); 8] {
+fn groups(change: &OptionsChange) -> [(bool, Describe); 9] {
     let OptionsChange {
         qos,
         write_path,
@@ -116,6 +118,7 @@ fn groups(change: &OptionsChange) -> [(bool, Describe); 8] {
         restrict: _,
         links,
         class,
+        share,
     } = change;
     [
         (is_default(qos), qos::describe),
@@ -124,6 +127,7 @@ fn groups(change: &OptionsChange) -> [(bool, Describe); 8] {
         (class.is_none(), class_lines),
         (is_default(scsi), scsi::describe),
         (is_default(failover), failover::describe),
+        (is_default(share), super::shares::describe),
         (is_default(encryption), encryption::describe),
         (is_default(labels), label_lines),
     ]

@@ -9,7 +9,7 @@ use super::facts::{Facts, HostPath, Slot, Storage};
 use super::objects::{MemberPod, Phase, Stop};
 use super::plan::Action;
 use crate::gateway;
-use crate::setup::kubernetes::readiness::lacks_path;
+use crate::setup::kubernetes::readiness::{lacks_path, share_obstacle};
 use crate::status::stop_risks;
 
 /// The decision about one pod.
@@ -107,6 +107,9 @@ impl<'a> Judge<'a> {
             .filter(|it| it.is_needed() && it.is_served_by(stopping));
         served.find_map(|volume| {
             let other = volume.gateways().find(|name| *name != stopping)?;
+            if volume.share().is_some() {
+                return share_obstacle(status, volume, stopping);
+            }
             let Some(paths) = &self.storage.paths else {
                 return Some("a gateway does not list its sessions".to_owned());
             };

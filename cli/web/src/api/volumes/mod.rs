@@ -12,7 +12,7 @@ use cli_api::page;
 use cli_api::values::Name;
 use cli_api::volumes::{NewClone, NewVolume, Rename, Volume, VolumeChange, VolumePage};
 use client_admin::admin::{Admin, Change, NewSize, SnapshotName, state};
-use proto_cluster::cluster::{LabelFilter, is_default};
+use proto_cluster::cluster::{ClusterStatus, LabelFilter, VolumeInfo, is_default};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
@@ -74,16 +74,27 @@ async fn list_volumes(
     let paging = query.paging();
     let filters = label_filters(query.label);
     let status = caller.admin.status().await?;
+    page_of(&status, &paging, |volume| {
+        LabelFilter::all_match(&filters, volume.labels())
+    })
+}
+
+/// One page of the wanted volumes, without the deleted ones.
+pub(super) fn page_of(
+    status: &ClusterStatus,
+    paging: &Paging,
+    is_wanted: impl Fn(&VolumeInfo) -> bool,
+) -> Answer<Json<VolumePage>> {
     let volumes = status
         .view
         .volumes
         .iter()
-        .filter(|it| !it.is_deleted() && LabelFilter::all_match(&filters, it.labels()));
+        .filter(|it| !it.is_deleted() && is_wanted(it));
     let (volumes, next) = paging.select(volumes, |volume| volume.name.clone())?;
     Ok(Json(VolumePage {
         items: volumes
             .into_iter()
-            .map(|volume| describe(&status, volume))
+            .map(|volume| describe(status, volume))
             .collect(),
         next,
     }))

@@ -10,6 +10,7 @@ use proto_cluster::cluster::*;
 
 use crate::api::Answer;
 use crate::api::exports::gateways;
+use crate::api::shares::add_share;
 
 // The document must state the cluster's own limit.
 const _: () = assert!(cli_api::values::MAX_CHUNK_BYTES == proto_placement::rooms::MAX_CHUNK);
@@ -40,13 +41,14 @@ pub(super) fn create_request(body: NewVolume) -> Answer<CreateVolume> {
         read_only,
         secret: _,
         labels,
+        share,
     } = body;
     let block_bytes = if blocks_4k == Some(true) {
         4096
     } else {
         ScsiOptions::DEFAULT_BLOCK_BYTES
     };
-    let options = VolumeOptions {
+    let mut options = VolumeOptions {
         qos: QosOptions::default().changed(&qos_change(limits)),
         write_path: WritePathOptions::default().changed(&write_path_change(write_path)),
         scsi: ScsiOptions::new(block_bytes, read_only == Some(true)),
@@ -62,7 +64,16 @@ pub(super) fn create_request(body: NewVolume) -> Answer<CreateVolume> {
         },
         // The handler makes the first slot from the secret.
         encryption: EncryptionOptions::default(),
+        share: None,
     };
+    if let Some(share) = share {
+        let mut change = OptionsChange {
+            protocol: protocol.map(Into::into),
+            ..OptionsChange::default()
+        };
+        add_share(&mut change, share)?;
+        options = options.changed(&change);
+    }
     let spec = VolumeSpec {
         name: name.0,
         size: size_bytes.0,
@@ -106,6 +117,7 @@ pub(super) fn clone_request(body: NewClone, origin: SnapshotName) -> Answer<Clon
         initiator_timeout_secs,
         secret: _,
         labels,
+        share,
     } = body;
     let spec = CloneSpec {
         name: name.0,
@@ -119,7 +131,7 @@ pub(super) fn clone_request(body: NewClone, origin: SnapshotName) -> Answer<Clon
         export: None,
         options: OptionsChange::default(),
     };
-    let options = OptionsChange {
+    let mut options = OptionsChange {
         qos: qos_change(limits),
         write_path: write_path_change(write_path),
         scsi: ScsiChange { read_only },
@@ -130,7 +142,11 @@ pub(super) fn clone_request(body: NewClone, origin: SnapshotName) -> Answer<Clon
         class: class.map(Into::into),
         failover: failover_change(initiator_timeout_secs),
         encryption: EncryptionChange::default(),
+        share: ShareChange::default(),
     };
+    if let Some(share) = share {
+        add_share(&mut options, share)?;
+    }
     Ok(CloneVolume {
         origin,
         spec,
@@ -179,6 +195,8 @@ pub(super) fn steps(body: VolumeChange) -> Steps {
         failover: failover_change(initiator_timeout_secs),
         // The routes for keys change these.
         encryption: EncryptionChange::default(),
+        // The routes for the share change it.
+        share: ShareChange::default(),
     };
     Steps {
         size: size_bytes.map(|it| it.0),

@@ -45,6 +45,7 @@ pub(super) fn describe(status: &ClusterStatus, volume: &VolumeInfo) -> Volume {
                 node_timeout_ms: _,
             },
         class,
+        share: _,
     } = &volume.options;
     Volume {
         id: volume.id.0,
@@ -85,6 +86,7 @@ pub(super) fn describe(status: &ClusterStatus, volume: &VolumeInfo) -> Volume {
         node_timeout_ms: links.node_timeout(),
         initiator_timeout_secs: failover.initiator_timeout().as_secs(),
         floating_ip: floating_ip.map(|ip| ip.to_string()),
+        share: crate::share::describe(status, volume),
         resync_limit: volume.resync_limit.unwrap_or(0),
         labels: labels.clone(),
         token: view.owner_token(volume.id).map(str::to_owned),

@@ -4,22 +4,27 @@ import { few } from "./activity.js";
 import { Problem, call, path, read } from "./api.js";
 import { action, unread } from "./dialog.js";
 import { h } from "./dom.js";
+import * as parse from "./parse.js";
 import { editExport, unexport } from "./settings.js";
 import { card, empty, fact, table } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
+
+/** @param {View} view @param {VolumeSettings} [settings] */
+export function exportButtons(view, settings) {
+  const gateways = view.snapshot.members.filter((member) => member.role === "gateway").map((member) => member.name);
+  return settings && [
+    action(settings.gateway === null ? "Export" : "Edit export", () => editExport(settings, gateways)),
+    settings.gateway !== null && action("Stop serving", () => unexport(settings.name)),
+  ];
+}
 
 /** @param {View} view @param {string} volume @param {VolumeSettings} [settings] */
 export function connectionCard(view, volume, settings) {
   /** @type {Resource<Connection>} */
   const connection = read(path`volumes/${volume}/connection`);
   const { value } = connection;
-  const gateways = view.snapshot.members.filter((member) => member.role === "gateway").map((member) => member.name);
-  const buttons = settings && [
-    action(settings.gateway === null ? "Export" : "Edit export", () => editExport(settings, gateways)),
-    settings.gateway !== null && action("Stop serving", () => unexport(volume)),
-  ];
-  return card("Connect", buttons, unread(connection), value && (value.portals.length === 0
+  return card("Connect", exportButtons(view, settings), unread(connection), value && (value.portals.length === 0
     ? empty(`The volume is not exported. \`cluster export-volume ${volume}\` exports it.`)
     : h("dl.facts",
       fact("On a Linux host", h("code", value.command)),
@@ -53,7 +58,7 @@ const allow = (volume, list, isNvme, entry) => ({
   verb: "Save",
   fields: [
     ...(entry ? [] : [{ name: "initiator", label: "Initiator", hint: `Its ${isNvme ? "host NQN" : "IQN"}, or * for all others`, required: true }]),
-    { name: "networks", label: "Only from these networks", hint: "Any; or such as 10.0.0.0/24, 10.0.1.7", value: entry?.networks.join(", "), parse: (text) => text.split(/[\s,]+/).filter(Boolean) },
+    { name: "networks", label: "Only from these networks", hint: "Any; or such as 10.0.0.0/24, 10.0.1.7", value: entry?.networks.join(", "), parse: parse.list },
     ...secretFields(isNvme, entry),
     { name: "read_only", label: "Read-only", type: "checkbox", value: entry?.read_only },
   ],

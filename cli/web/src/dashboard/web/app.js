@@ -13,6 +13,7 @@ import { nodePage, nodesPage, poolsPage } from "./nodes.js";
 import { notifiersPage } from "./notifiers.js";
 import { overview } from "./overview.js";
 import { clearSelection } from "./selection.js";
+import { sharesPage } from "./shares.js";
 import { tokensPage } from "./tokens.js";
 import { volumePage, volumesPage } from "./volumes.js";
 import { badge, prose, stateName, withQuery } from "./widgets.js";
@@ -29,6 +30,7 @@ const STALE_AFTER_MS = 3000;
 const PAGES = {
   overview,
   volumes: (view, name) => (name ? volumePage(view, name) : volumesPage(view)),
+  shares: sharesPage,
   nodes: (view, name) => (name ? nodePage(view, name) : nodesPage(view)),
   pools: poolsPage,
   disks: disksPage,

@@ -19,5 +19,5 @@ pub(super) const FILES: &[(&str, &str, &str)] = files! {
         "disks.js",
         "access.js", "activity.js", "api.js", "app.js", "backups.js", "dialog.js", "dom.js", "format.js", "forms.js",
         "jobs.js", "login.js", "nodes.js", "overview.js", "parse.js", "plots.js", "selection.js", "settings.js",
-        "snapshots.js", "standbys.js", "tokens.js", "trash.js", "volumes.js", "widgets.js";
+        "shares.js", "snapshots.js", "standbys.js", "tokens.js", "trash.js", "volumes.js", "widgets.js";
 };

@@ -12,6 +12,9 @@ import { href } from "./widgets.js";
 /** @type {Field} */
 export const NEW_NAME = { name: "name", label: "Name of the new volume", hint: "Letters, digits, . and -", required: true };
 
+/** @type {Field} */
+export const NEW_SIZE = { name: "size_bytes", label: "Size", hint: "Such as 75G or 1.5T", required: true, parse: parse.size };
+
 /** Opens the page of a new volume. @param {{name: string}} volume */
 export function showCreated({ name }) {
   location.hash = href("volumes", name);
@@ -24,7 +27,7 @@ export const createVolume = () => ({
   verb: "Create",
   fields: [
     NEW_NAME,
-    { name: "size_bytes", label: "Size", hint: "Such as 75G or 1.5T", required: true, parse: parse.size },
+    NEW_SIZE,
     { name: "replicas", label: "Replicas per mirror", hint: "3", half: true, parse: parse.count },
     { name: "stripes", label: "Mirrors in the stripe", hint: "One per disk, up to 5", half: true, parse: parse.count },
     { ...secretField("Passphrase", "Not encrypted"), half: true },

@@ -37,6 +37,9 @@ export function count(text) {
   return exact(Number(text), text);
 }
 
+/** The words between commas, spaces and line breaks. @param {string} text */
+export const list = (text) => text.split(/[\s,]+/).filter(Boolean);
+
 /** Milliseconds. @param {string} text */
 export function duration(text) {
   const [, number, unit] = /^(\d+) *(ms|[smhd])$/.exec(text) ?? [];

@@ -69,6 +69,18 @@ interface VolumeSnapshots {
   schedule: { every_ms: number; last_unix_ms: number | null; missed: string | null } | null;
 }
 
+interface Share {
+  state: "served" | "starting" | "not-served" | "stopped" | "unknown";
+  addresses: string[];
+  port: number;
+  allow: string[];
+  trust_root: boolean;
+  clients: number | null;
+  size_bytes: number | null;
+  used_bytes: number | null;
+  reason: string | null;
+}
+
 interface Volume {
   name: string;
   claim: string | null;
@@ -78,6 +90,7 @@ interface Volume {
   replicas: number;
   state: "healthy" | "degraded" | "waiting" | "unknown" | "unexported" | "creating" | "deleting" | "kept-for-clones";
   gateway: string | null;
+  share: Share | null;
   io: Io | null;
   p99_latency_us: number | null;
   queue_depth: number | null;

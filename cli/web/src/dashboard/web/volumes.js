@@ -12,6 +12,7 @@ import { jobsCard } from "./jobs.js";
 import { plots } from "./plots.js";
 import { selectionActions, selectionColumn } from "./selection.js";
 import { editLabels, editSettings, flatten, lock, rename, unlock } from "./settings.js";
+import { shareCard } from "./shares.js";
 import { snapshotCard } from "./snapshots.js";
 import { protect, trashCard } from "./trash.js";
 import { IO_COLUMNS, badge, card, condition, empty, fact, gauge, link, listing, numberColumn, stateName, table, tone, urgency } from "./widgets.js";
@@ -190,6 +191,7 @@ export function volumePage(view, name) {
         action("Delete volume", () => deleteVolume(volume)),
         h("div.labels", labels.map(([key, value]) => h("code", h("bdi", `${key}=${value}`))))),
       findings(view, volume.findings)),
+    shareCard(view, volume, settings),
     plots(view, volume.io),
     h("div.stack",
       jobsCard(view, (job) => job.volume === name),
@@ -198,7 +200,7 @@ export function volumePage(view, name) {
     snapshotCard(view, volume),
     h("div.stack", isManaged && backupCard(name)),
     h("div.stack", volume.limits.length > 0 && card("Limits", null, table(LIMIT_COLUMNS, volume.limits))),
-    isManaged && [connectionCard(view, name, settings), accessCard(view, name, settings?.protocol === "nvme")],
+    isManaged && !volume.share && [connectionCard(view, name, settings), accessCard(view, name, settings?.protocol === "nvme")],
     initiators(view, snapshot.initiators.filter((initiator) => initiator.volume === name)),
     recentEvents(view, name),
   ];

@@ -13,6 +13,7 @@ const TONES = {
   "waiting": "bad", "no quorum": "bad", "down": "bad", "missing": "bad", "failed": "bad", "error": "bad", "damaged": "bad",
   "resyncing": "busy", "creating": "busy", "maintenance": "busy", "running": "busy", "updating": "busy", "demoting": "busy",
   "draining": "busy", "drained": "busy",
+  "served": "good", "starting": "busy", "not-served": "bad",
   "failing": "bad", "errors": "warn", "worn": "warn", "hot": "warn", "slow": "warn", "unmonitored": "warn",
 };
 

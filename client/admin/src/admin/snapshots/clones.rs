@@ -79,8 +79,9 @@ impl Admin {
                     status,
                     host,
                     volume: None,
-                    floating: None,
+                    floating: options.failover.floating_ip,
                     protocol,
+                    is_share: options.share.is_shared == Some(true),
                 }
                 .choose(&gateways);
                 let (first, partner) = chosen.map_err(|error| error.while_doing(&attempt))?;

@@ -1,5 +1,6 @@
 //! Requests to the `Hosts` service.
 
+use proto_cluster::cluster::Reason;
 use proto_grpc::pb::hosts_client::HostsClient;
 use proto_tls::host_check;
 use proto_tls::status::to_status;
@@ -15,13 +16,19 @@ fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
 }
 
 impl ControlClient {
-    /// Reports on the host of this gateway to the leader. Never returns.
+    /// Reports on the host of this gateway to the leader, with the `faults` that the caller has
+    /// found. Never returns.
     #[doc(hidden)]
-    pub async fn report_own_host(self, gateway: String) {
+    pub async fn report_own_host(
+        self,
+        gateway: String,
+        faults: Box<dyn Fn() -> Vec<Reason> + Send + Sync>,
+    ) {
         loop {
             tokio::time::sleep(host_check::INTERVAL).await;
-            let report =
+            let mut report =
                 host_check::report(Principal::Gateway(gateway.clone()), None, self.tls()).await;
+            report.reasons.extend(faults());
             let message = pb::HostReport::from(report);
             let sent = self.ask(host_check::INTERVAL, |channel| {
                 let message = message.clone();

@@ -2,7 +2,7 @@
 
 use client_iscsi::forward::Observation;
 use proto_base::id::ReplicaId;
-use proto_cluster::cluster::{Member, VolumeInfo};
+use proto_cluster::cluster::{Member, ShareStep, VolumeInfo};
 use proto_grpc::pb::partners_client::PartnersClient;
 
 use super::*;
@@ -31,6 +31,21 @@ impl ControlClient {
                 replaces: replaces.0,
             };
             let done = call!(self, PartnersClient::take_over(message), deadline).await?;
+            Ok(self.done(done))
+        })
+    }
+
+    /// Records a step of the share that the session `epoch` serves. Repeating it is harmless.
+    #[doc(hidden)]
+    pub fn step_share(&self, volume: VolumeId, epoch: Epoch, step: ShareStep) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let message = pb::StepShareRequest {
+                request: Some(self.new_request().await?.into()),
+                volume: volume.into(),
+                epoch: epoch.0,
+                step: proto_cluster::json::to_document(&step),
+            };
+            let done = call!(self, PartnersClient::step_share(message)).await?;
             Ok(self.done(done))
         })
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FloatingError {
+pub enum FloatingError {
     /// `errors` is the start of the program's error output.
     #[error("{program} failed ({status}): {errors}")]
     ProgramFailed {
@@ -32,6 +32,8 @@ pub(super) enum FloatingError {
         "cannot listen on {ip}: {why}; floating_nat_addresses must list secondary addresses of this host"
     )]
     NatAddress { ip: IpAddr, why: String },
+    #[error("the host {mac} already answers at it; choose an unused address")]
+    InUse { mac: String },
     #[error("cannot announce it: {0}")]
     Announce(io::Error),
 }

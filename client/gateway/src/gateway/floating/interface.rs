@@ -1,6 +1,6 @@
 //! This host's network interfaces and their addresses, through iproute2.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,6 +11,15 @@ use super::error::FloatingError;
 use super::program::run;
 
 const IP: &str = "ip";
+const DISCARD_PORT: u16 = 9;
+/// Time for two requests of the kernel, which are a second apart.
+const RESOLUTION_TIME: Duration = Duration::from_millis(1_200);
+
+/// An entry of `ip -json neigh`.
+#[derive(Deserialize)]
+struct Neighbour {
+    lladdr: Option<String>,
+}
 
 /// An entry of `ip -json address`.
 #[derive(Debug, Deserialize)]
@@ -85,6 +94,22 @@ impl Interface {
                 }
                 other => other,
             })
+    }
+
+    /// The Ethernet address of the neighbour that answers for `ip`.
+    pub async fn resolve(&self, ip: IpAddr) -> Result<Option<String>, FloatingError> {
+        let text = ip.to_string();
+        let neighbours = |verb| ["-json", "neigh", verb, "to", &text, "dev", &self.name];
+        run(Path::new(IP), &neighbours("flush"), &[]).await?;
+        // The datagram only makes the kernel resolve the address.
+        let local = if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        UdpSocket::bind(local)
+            .and_then(|socket| socket.send_to(&[], (ip, DISCARD_PORT)))
+            .map_err(FloatingError::Announce)?;
+        tokio::time::sleep(RESOLUTION_TIME).await;
+        let listing = run(Path::new(IP), &neighbours("show"), &[]).await?;
+        let found: Vec<Neighbour> = serde_json::from_str(&listing)?;
+        Ok(found.into_iter().find_map(|neighbour| neighbour.lladdr))
     }
 
     pub async fn remove(&self, address: IpNet) -> Result<(), FloatingError> {

@@ -8,6 +8,7 @@ mod error;
 mod interface;
 mod nat;
 mod program;
+pub(super) mod share;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -70,6 +71,8 @@ struct Floating {
     volume: VolumeId,
     name: String,
     address: IpNet,
+    /// The share agent holds the address, so the gateway only runs `floating_ip_command`.
+    is_share: bool,
 }
 
 /// A task that holds an address until the sender is dropped.
@@ -130,6 +133,7 @@ async fn keep_up(
                 volume: *id,
                 name: volume.name.clone(),
                 address: volume.options.failover.floating_ip?,
+                is_share: volume.share().is_some(),
             })
         };
         let wanted: Vec<Floating> = leased
@@ -236,6 +240,9 @@ async fn hold(
         };
         loop {
             let outcome = move_here(program, &floating, &nat).await;
+            if outcome.is_ok() && floating.is_share {
+                shared.shares.note_moved(floating.volume);
+            }
             let pause = if outcome.is_ok() {
                 COMMAND_INTERVAL
             } else {
@@ -246,10 +253,11 @@ async fn hold(
         }
     };
     tokio::select! {
-        () = renew => {}
+        () = renew, if !floating.is_share => {}
         () = command => {}
         _ = released.changed() => {}
     }
+    shared.shares.forget_moved(floating.volume);
     local.release().await;
     for step in [Step::Address, Step::Reservations, Step::Command] {
         report(step, None);

@@ -20,6 +20,17 @@ impl Partners for Services {
         self.done(message.request, Command::Partners(command)).await
     }
 
+    async fn step_share(&self, rpc: Rpc<pb::StepShareRequest>) -> Answer<pb::Done> {
+        self.bind_session(&rpc, &rpc.get_ref().volume, rpc.get_ref().epoch)?;
+        let message = rpc.into_inner();
+        let command = PartnersCommand::StepShare {
+            volume: convert::volume_id("volume", &message.volume).map_err(bad)?,
+            epoch: Epoch(message.epoch),
+            step: proto_cluster::json::from_document("step", &message.step).map_err(bad)?,
+        };
+        self.done(message.request, Command::Partners(command)).await
+    }
+
     async fn last_heard(&self, rpc: Rpc<pb::LastHeardRequest>) -> Answer<pb::LastHeardReply> {
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;

@@ -27,6 +27,8 @@ type Forbidden = &'static str;
 
 /// A floating address changes the network of the gateways' hosts.
 const FLOATING_ADDRESS: Forbidden = "set a floating address";
+/// A gateway's host would mount a file system that the provisioner has written.
+const SHARED_BLOCKS: Forbidden = "turn a block volume or its clone into a share";
 const UNLISTED: Forbidden = "make this request";
 
 impl Scope {
@@ -46,6 +48,14 @@ impl Metadata {
                 if options.failover.floating_ip.is_some() =>
             {
                 return Err(FLOATING_ADDRESS);
+            }
+            Command::Snapshots(SnapshotCommand::Clone {
+                origin, options, ..
+            }) if self.shares_blocks(origin.volume, options) => {
+                return Err(SHARED_BLOCKS);
+            }
+            Command::ChangeOptions { volume, change } if self.shares_blocks(*volume, change) => {
+                return Err(SHARED_BLOCKS);
             }
             Command::Snapshots(SnapshotCommand::Clone {
                 origin,
@@ -91,6 +101,15 @@ impl Metadata {
             Command::Events(_) => Scope::default(),
             _ => return Err(UNLISTED),
         })
+    }
+
+    /// Whether `change` makes a share from the contents of a volume that is not a share.
+    fn shares_blocks(&self, source: VolumeId, change: &OptionsChange) -> bool {
+        change.share.is_shared == Some(true)
+            && self
+                .volumes
+                .get(&source)
+                .is_some_and(|it| it.share().is_none())
     }
 
     fn creation(&self, volume: VolumeId, spec: &VolumeSpec) -> Result<Scope, Forbidden> {

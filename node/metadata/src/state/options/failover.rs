@@ -25,7 +25,16 @@ pub(super) fn change(
         };
         assign(volume, owner, partner);
     }
-    if let Some(ip) = change.floating_ip {
+    check_unused(metadata, volume, change.floating_ip)
+}
+
+/// Refuses a floating address that another volume has.
+pub(in crate::state) fn check_unused(
+    metadata: &Metadata,
+    volume: &VolumeInfo,
+    ip: Option<IpNet>,
+) -> Result<(), Refused> {
+    if let Some(ip) = ip {
         let holds = |other: &&VolumeInfo| {
             let is_same = other
                 .options

@@ -9,18 +9,7 @@ pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Res
         return Ok(false);
     };
     // A session keeps the protocol that it opened with.
-    if let Some(owner) = volume.session.owner()
-        && !volume.is_in_maintenance()
-    {
-        let gateway = owner.to_owned();
-        let epoch = volume.session.epoch;
-        return Err(Refusal::InUse {
-            volume: volume.name.clone(),
-            gateway,
-            epoch,
-        }
-        .into());
-    }
+    check_closed(volume)?;
     volume.options.protocol = protocol;
     // No host of the new protocol could use or release the state that the old one has set. An
     // unfinished sanitize operation is different: it must keep the old data from every host.
@@ -37,9 +26,29 @@ pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Res
     Ok(true)
 }
 
+/// Refuses a volume that is open for hosts or for a library client.
+pub(super) fn check_closed(volume: &VolumeInfo) -> Result<(), Refused> {
+    if let Some(owner) = volume.session.owner()
+        && !volume.is_in_maintenance()
+    {
+        let gateway = owner.to_owned();
+        let epoch = volume.session.epoch;
+        return Err(Refusal::InUse {
+            volume: volume.name.clone(),
+            gateway,
+            epoch,
+        }
+        .into());
+    }
+    Ok(())
+}
+
 /// Validates a volume that is new, changed, or decoded from a snapshot.
 pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refused> {
-    if volume.protocol() == Protocol::Nvme && volume.options.failover.floating_ip.is_some() {
+    if volume.protocol() == Protocol::Nvme
+        && volume.options.failover.floating_ip.is_some()
+        && volume.share().is_none()
+    {
         return Err(BadValue::FloatingIpForNvme {
             volume: volume.name.clone(),
         }

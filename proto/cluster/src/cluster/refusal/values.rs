@@ -8,8 +8,8 @@ use super::Explanation;
 use super::explanation::invalid;
 use crate::cluster::{
     INITIATOR_TIMEOUTS_SECS, LimitKind, MAX_BACKUP_TEXT, MAX_GROUP_VOLUMES, MAX_HOLD_MS,
-    MAX_LABEL_BYTES, MAX_LABELS, MIN_JOB_LIMIT, NODE_TIMEOUTS_MS, NextStep, RequestSetting,
-    Schedule, TokenSpec,
+    MAX_LABEL_BYTES, MAX_LABELS, MAX_SHARE_NETWORKS, MIN_JOB_LIMIT, MIN_SHARE_BYTES,
+    NODE_TIMEOUTS_MS, NextStep, RequestSetting, SHARE_PORTS, Schedule, TokenSpec,
 };
 use crate::wall_clock::utc;
 
@@ -51,6 +51,13 @@ pub enum BadValue {
     KeySlotsOfPlainVolume,
     NoKeySlot,
     KeySlot,
+
+    // Shares.
+    NotAShare { volume: String },
+    ShareNeedsWritableNvme,
+    ShareSize,
+    ShareNetworks,
+    ShareCount,
 
     // Snapshots and the trash.
     GroupSize { count: usize },
@@ -201,6 +208,28 @@ impl BadValue {
                 let why = "is only for iSCSI, because NVMe hosts change paths by themselves; use a second gateway instead";
                 invalid("floating-ip", why).step(NextStep::DropFloatingIp { volume })
             }
+            Self::NotAShare { volume } => {
+                invalid("share", format!("volume {volume} is not a share"))
+            }
+            Self::ShareNeedsWritableNvme => invalid(
+                "share",
+                "needs a volume that is writable and has the protocol nvme",
+            ),
+            Self::ShareSize => invalid(
+                "size",
+                format!("must be at least {} MiB for a share", MIN_SHARE_BYTES >> 20),
+            ),
+            Self::ShareNetworks => invalid(
+                "allow",
+                format!("lists more than {MAX_SHARE_NETWORKS} networks; give wider ones"),
+            ),
+            Self::ShareCount => invalid(
+                "share",
+                format!(
+                    "exceeds the limit of {}, which counts the trash",
+                    SHARE_PORTS.len()
+                ),
+            ),
             Self::LogicalBlockSize => invalid("logical block size", "must be absent or 4096"),
             Self::Rate { kind, rate } => {
                 let (least, most) = kind.range().into_inner();

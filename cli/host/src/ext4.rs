@@ -1,19 +1,20 @@
-//! The errors that ext4 has recorded, and their repair. The kernel mounts such a file system, but
-//! refuses to grow it.
+//! ext4's superblock, the errors that it has recorded, and their repair. The kernel mounts a file
+//! system with errors, but refuses to grow it.
 
 use std::time::Duration;
 
-use cli_host::Outcome;
-use cli_host::disk::Disk;
-
-use super::filesystem::tool;
+use crate::Outcome;
+use crate::disk::Disk;
+use crate::package::Package;
 
 /// The offsets of little-endian fields of the superblock, from the start of the disk, and flags in
 /// their first bytes.
+const MAGIC: usize = 1024 + 0x38;
 const STATE: usize = 1024 + 0x3a;
 const STATE_HAS_ERRORS: u8 = 0x2;
 const INCOMPATIBLE_FEATURES: usize = 1024 + 0x60;
 const FEATURE_NEEDS_REPLAY: u8 = 0x4;
+const LABEL: usize = 1024 + 0x78;
 const ERROR_COUNT: usize = 1024 + 0x194;
 
 /// A check reads all metadata. One that takes longer is killed.
@@ -54,7 +55,8 @@ pub async fn repair(disk: &Disk, state: State) -> Outcome {
     };
     let node = disk.node();
     let check = async {
-        tool("e2fsck")?
+        Package::E2fsprogs
+            .tool("e2fsck")?
             .run_within(
                 CHECK_TIMEOUT,
                 &[options, &node.to_string_lossy()],
@@ -77,15 +79,18 @@ pub async fn repair(disk: &Disk, state: State) -> Outcome {
     Ok(())
 }
 
-/// The fault, if the disk has a mounted ext4 that has recorded errors. It does no I/O on the disk.
-pub fn recorded_errors(disk: &Disk) -> Option<String> {
-    let text =
-        std::fs::read_to_string(format!("/sys/fs/ext4/{}/errors_count", disk.name())).ok()?;
-    let count: u32 = text.trim().parse().ok()?;
-    if count == 0 {
+/// Whether the disk has a mounted ext4 that has recorded errors. It does no I/O on the disk.
+pub fn has_recorded_errors(disk: &Disk) -> bool {
+    let count = std::fs::read_to_string(format!("/sys/fs/ext4/{}/errors_count", disk.name()));
+    count.is_ok_and(|count| count.trim() != "0")
+}
+
+/// The label of the ext4 that starts with `head`, or `None` if it is no ext4.
+pub fn label(head: &[u8]) -> Option<&[u8]> {
+    if head.get(MAGIC..MAGIC + 2)? != [0x53, 0xef] {
         return None;
     }
-    Some("its file system has recorded errors; stop its pods, and the next writable mount repairs it".into())
+    head.get(LABEL..LABEL + 16)?.split(|byte| *byte == 0).next()
 }
 
 #[cfg(test)]

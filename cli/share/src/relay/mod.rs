@@ -1,0 +1,213 @@
+//! The relay between a share's clients and nfsd, which listens only in its own network namespace.
+//! It runs on the server's thread.
+//!
+//! - here: admits clients, and decides whether nfsd's errors may reach them;
+//! - `connection`: passes one client's calls and replies on;
+//! - `ledger` and `names`: recognise the changes that a failover repeats.
+
+mod connection;
+pub mod ledger;
+mod names;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use cli_host::Failure;
+use client_block::clock::now_ms;
+use client_gateway::gateway::shares::Order;
+use proto_cluster::cluster::{Reason, ReasonCode};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+
+use self::ledger::Ledger;
+use self::names::{Creations, NameLocks};
+use crate::blocking;
+use crate::decide::serves_until_ms;
+use crate::nfs::status;
+
+/// The calls that all connections may have in nfsd, beyond one of their own. Further ones wait.
+pub const SHARED_TURNS: usize = 48;
+/// A further connection is closed.
+const MAX_CONNECTIONS: usize = 256;
+/// The refused connections that are told so at a time. Further ones are closed.
+const MAX_REFUSED: usize = 8;
+/// Only root can send from a lower port. Any other user could claim to be anyone.
+const FIRST_USER_PORT: u16 = 1024;
+/// After an I/O error has restarted the server, further ones reach the clients for this long.
+const IO_ERROR_MEMORY_MS: u64 = 600_000;
+/// `status` reports a call that nfsd has not answered for this long.
+const HUNG_MS: u64 = 10_000;
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// Whether the loss of the volume can cause this status.
+fn is_suspect(status: u32) -> bool {
+    use status::*;
+    matches!(status, IO | NOSPC | ROFS | STALE | SERVERFAULT)
+}
+
+/// The source of the probe's connection, which needs no entry in the list.
+pub type ProbeSource = Arc<Mutex<Option<SocketAddr>>>;
+
+pub struct Relay {
+    nfsd: SocketAddr,
+    orders: watch::Receiver<Order>,
+    ledger: Arc<Ledger>,
+    /// Until when I/O errors are passed on. It outlives the server.
+    io_error_ms: Arc<AtomicU64>,
+    turns: Arc<Semaphore>,
+    locks: NameLocks,
+    creations: RefCell<Creations>,
+    /// The clients' connections.
+    peers: RefCell<Vec<SocketAddr>>,
+    /// Until when a connection counts as having a call that hangs.
+    hung_until_ms: Cell<u64>,
+    /// Why the server must restart. No message passes once it is set.
+    failure: watch::Sender<Option<String>>,
+}
+
+impl Relay {
+    pub fn new(
+        nfsd: SocketAddr,
+        orders: watch::Receiver<Order>,
+        ledger: Ledger,
+        io_error_ms: Arc<AtomicU64>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            nfsd,
+            orders,
+            ledger: Arc::new(ledger),
+            io_error_ms,
+            turns: Arc::new(Semaphore::new(SHARED_TURNS)),
+            locks: NameLocks::default(),
+            creations: RefCell::default(),
+            peers: RefCell::default(),
+            hung_until_ms: Cell::new(0),
+            failure: watch::Sender::new(None),
+        })
+    }
+
+    /// Serves clients until the server must restart. Their connections end with the `LocalSet`.
+    pub async fn run(self: &Rc<Self>, listener: TcpListener, probe: &ProbeSource) -> Failure {
+        let mut failure = self.failure.subscribe();
+        let mut refused = tokio::task::JoinSet::new();
+        loop {
+            if let Some(cause) = &*failure.borrow() {
+                return Failure::new(cause);
+            }
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                _ = failure.changed() => continue,
+            };
+            let Ok((stream, mut peer)) = accepted else {
+                tokio::time::sleep(ACCEPT_RETRY).await;
+                continue;
+            };
+            peer.set_ip(peer.ip().to_canonical());
+            let mut probe = probe.lock().unwrap_or_else(PoisonError::into_inner);
+            if probe.take_if(|source| *source == peer).is_some() {
+                tokio::task::spawn_local(connection::serve(
+                    self.clone(),
+                    stream,
+                    peer.ip(),
+                    std::future::pending(),
+                ));
+            } else if let Some(cause) = self.refusal(peer) {
+                let share = &self.orders.borrow().name;
+                tracing::warn!(share, client = %peer.ip(), "NFS client refused: {cause}");
+                while refused.try_join_next().is_some() {}
+                if refused.len() < MAX_REFUSED {
+                    refused.spawn_local(connection::refuse(stream));
+                }
+            } else if self.connections() < MAX_CONNECTIONS {
+                self.peers.borrow_mut().push(peer);
+                tokio::task::spawn_local(self.clone().serve_client(stream, peer));
+            } else {
+                tracing::warn!(client = %peer.ip(), "NFS client refused: the share has {MAX_CONNECTIONS} connections");
+            }
+        }
+    }
+
+    fn refusal(&self, peer: SocketAddr) -> Option<&'static str> {
+        if !self.orders.borrow().options.admits(peer.ip()) {
+            Some("its address is not on the share's list; see `cluster set-share`")
+        } else if peer.port() >= FIRST_USER_PORT {
+            Some("its source port is not privileged; mount without noresvport")
+        } else {
+            None
+        }
+    }
+
+    async fn serve_client(self: Rc<Self>, stream: tokio::net::TcpStream, peer: SocketAddr) {
+        let mut orders = self.orders.clone();
+        let revoked = async move {
+            let _ = orders
+                .wait_for(|order| !order.options.admits(peer.ip()))
+                .await;
+        };
+        connection::serve(self.clone(), stream, peer.ip(), revoked).await;
+        let mut peers = self.peers.borrow_mut();
+        if let Some(index) = peers.iter().position(|known| *known == peer) {
+            peers.swap_remove(index);
+        }
+    }
+
+    pub fn connections(&self) -> usize {
+        self.peers.borrow().len()
+    }
+
+    /// The probe's request needs neither the file system nor nfsdcld, so it misses their hangs (F8).
+    pub fn warning(&self) -> Option<Reason> {
+        let cause = format!(
+            "an NFS request has waited for more than {} s",
+            HUNG_MS / 1000
+        );
+        let next = "if the volume's I/O is not slow, see `dmesg` on the owner's host, and make the partner the owner";
+        (now_ms() < self.hung_until_ms.get())
+            .then(|| Reason::new(ReasonCode::IoSlow, cause).with_next(next))
+    }
+
+    pub fn clients(&self) -> Vec<IpAddr> {
+        let clients: BTreeSet<_> = self.peers.borrow().iter().map(SocketAddr::ip).collect();
+        clients.into_iter().collect()
+    }
+
+    /// Stops the relay. The first cause is reported.
+    fn fail(&self, cause: impl Into<String>) -> io::Error {
+        self.failure.send_modify(|first| {
+            first.get_or_insert(cause.into());
+        });
+        io::ErrorKind::ConnectionAborted.into()
+    }
+
+    /// Call it before each message is passed on, because the process may have been frozen (F3).
+    fn check_lease(&self) -> io::Result<()> {
+        if self.failure.borrow().is_some() || now_ms() >= serves_until_ms(&self.orders.borrow()) {
+            return Err(self.fail("its gateway's lease has ended"));
+        }
+        Ok(())
+    }
+
+    /// Fails if an error comes from the loss of the volume, which the next server will not see (F4).
+    async fn check_error(&self, error: u32) -> io::Result<()> {
+        // A flush fails once after the replicas have lost their caches (R9). A new mount replays
+        // the journal, and makes the clients repeat their writes. A bad block fails again.
+        if error == status::IO && now_ms() >= self.io_error_ms.load(Ordering::Relaxed) {
+            self.io_error_ms
+                .store(now_ms() + IO_ERROR_MEMORY_MS, Ordering::Relaxed);
+            return Err(self.fail("its volume has reported an I/O error"));
+        }
+        let ledger = self.ledger.clone();
+        if let Err(error) = blocking(move || ledger.store.prove_writable()).await {
+            return Err(self.fail(format!("its file system has stopped: {error}")));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,41 @@
+//! `cluster shares`.
+
+use std::path::Path;
+
+use clap::Args;
+use cli_host::root::Root;
+use client_gateway::gateway::GatewayConfig;
+
+use super::gateway::state_directory;
+use crate::daemon::{StopSignals, become_io_flusher, end_on_panic, open_many_files};
+use crate::daemon_config::read_config;
+use crate::failure::{Failure, Outcome};
+
+/// `cluster shares`.
+#[derive(Debug, Args)]
+pub struct AgentArgs {
+    /// Load kernel modules with the host's modprobe; for a container in the host's PID namespace
+    #[arg(long)]
+    enter_host: bool,
+}
+
+/// Serves the gateway's shares until a stop signal, then unmounts them.
+pub async fn daemon(config: Option<&Path>, args: AgentArgs) -> Outcome {
+    let path = config.ok_or_else(|| {
+        Failure::usage("the share agent needs its gateway's configuration")
+            .next("give --config gateway.toml; `cluster list-shares` lists the shares")
+    })?;
+    let config: GatewayConfig = read_config(path, "gateway")?;
+    let stop = StopSignals::catch()?;
+    end_on_panic();
+    open_many_files();
+    become_io_flusher();
+    let root = if args.enter_host {
+        Root::INIT
+    } else {
+        Root::Own
+    };
+    let stop = Box::pin(stop.ready_until_stopped());
+    cli_share::run(state_directory(path, &config), root, stop).await;
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! `cluster create-share`.
+
+use std::path::Path;
+
+use clap::{Arg, Args};
+use cli_base::status::shares;
+use client_admin::admin::{CreateVolume, GatewayRequest, PartnerRequest, ShareVolume};
+use futures::future::BoxFuture;
+use proto_cluster::cluster::{ClusterStatus, IpNet, NFS_PORT, Protocol, ShareChange, ShareOptions};
+
+use super::network;
+use crate::commands::volume::export::{FloatingIp, floating_ip};
+use crate::commands::volume::{ExistingPartner, ExportTime, Settings, print_created};
+use crate::config::Cluster;
+use crate::daemon::StopSignals;
+use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::host::firewall;
+use crate::keys::LocalGateways;
+use crate::volume::find;
+use crate::{render, size};
+
+#[derive(Debug, Args)]
+#[command(mut_args(adapt))]
+pub(crate) struct CreateArgs {
+    /// The share's name: letters, digits, '.' and '-'
+    name: String,
+    /// The volume's size, such as 75G or 1.5T (binary), 500GB (decimal), or bytes
+    #[arg(long, value_parser = size::parse_blocks, required_unless_present = "existing")]
+    size: Option<u64>,
+    /// An unused address that clients mount, and that moves with the server; with `none`, they
+    /// mount the owner's host
+    #[arg(long, value_name = "ADDR/PREFIX", value_parser = floating_ip)]
+    floating_ip: FloatingIp,
+    /// An address or a network that may mount it; may be repeated [default: none]
+    #[arg(long, value_name = "NET", value_delimiter = ',', value_parser = network)]
+    allow: Vec<IpNet>,
+    /// Let a client's root keep its rights, instead of squashing it to `nobody`
+    #[arg(long)]
+    trust_root: bool,
+    /// Share a volume that holds a share's files: a clone, a restored backup or an undeleted share
+    #[arg(long)]
+    existing: bool,
+    /// Use one gateway instead of two, so that the share cannot fail over
+    #[arg(long, conflicts_with = "ha")]
+    no_ha: bool,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+/// Hides the flags of `create-volume` that a share has no use for. Those that describe a new volume
+/// conflict with `--existing`.
+fn adapt(arg: Arg) -> Arg {
+    let id = arg.get_id().to_string();
+    match id.as_str() {
+        "name" | "floating_ip" | "allow" | "trust_root" | "existing" | "no_ha" | "gateway" => arg,
+        "ha" => arg.hide(true),
+        "protocol" => arg
+            .default_value("nvme")
+            .hide(true)
+            .conflicts_with("existing"),
+        "no_export" | "read_only" | "initiator_timeout" | "block_size" => {
+            arg.hide(true).conflicts_with("existing")
+        }
+        _ => arg.conflicts_with("existing"),
+    }
+}
+
+impl CreateArgs {
+    fn gateways(&self) -> Outcome<GatewayRequest> {
+        let existing = if self.no_ha {
+            ExistingPartner::Drop
+        } else {
+            ExistingPartner::Keep
+        };
+        self.settings.gateways.check(existing)?;
+        let mut request = self.settings.gateways.request(existing);
+        if request.partner == PartnerRequest::Keep {
+            request.partner = PartnerRequest::Any;
+        }
+        Ok(request)
+    }
+
+    fn new_volume(&self, size: u64) -> Outcome<CreateVolume> {
+        let mut request = self.settings.request(&self.name, size)?;
+        let options = &mut request.spec.options;
+        for (flag, is_given) in [
+            ("--no-export", request.gateways.is_none()),
+            ("--protocol", options.protocol != Protocol::Nvme),
+            ("--read-only", options.scsi.read_only),
+            (
+                "--initiator-timeout",
+                options.failover.initiator_timeout_secs.is_some(),
+            ),
+        ] {
+            if is_given {
+                return Err(Failure::usage(format!("{flag} does not apply to a share"))
+                    .next("leave it out"));
+            }
+        }
+        options.failover.floating_ip = self.floating_ip.0;
+        options.share = Some(ShareOptions {
+            allow: self.allow.iter().copied().collect(),
+            trust_root: self.trust_root,
+            ..ShareOptions::default()
+        });
+        request.gateways = Some(self.gateways()?);
+        Ok(request)
+    }
+}
+
+/// Returns once the share is served.
+pub(super) async fn run(config: Option<&Path>, args: CreateArgs) -> Outcome {
+    let name = &args.name;
+    args.settings.check(name)?;
+    let new_volume = match args.size {
+        Some(size) if !args.existing => Some(args.new_volume(size)?),
+        _ => None,
+    };
+    let cluster = Cluster::find(config)?;
+    let local = LocalGateways::find(&cluster, name).await;
+    let status = match new_volume {
+        Some(request) => create(&cluster, &args, request).await?,
+        None => share_existing(&cluster, &args, &local).await?,
+    };
+    let volume = find(&status, name)?;
+    render::result(&shares::as_json(&status, volume));
+    print_created(&status, volume);
+    if let Some(share) = volume.share()
+        && local.names().into_iter().any(|it| volume.is_served_by(it))
+    {
+        let port = args.floating_ip.0.map_or(share.port, |_| NFS_PORT);
+        firewall::warn_if_closed(&[port]).await;
+    }
+    Ok(())
+}
+
+async fn create(
+    cluster: &Cluster,
+    args: &CreateArgs,
+    request: CreateVolume,
+) -> Outcome<ClusterStatus> {
+    let name = &args.name;
+    let admin = cluster.admin();
+    if admin
+        .volume_status(name)
+        .await?
+        .view
+        .volume_named(name)
+        .is_some()
+    {
+        return Err(Failure::new(format!("volume {name} already exists"))
+            .of_kind(ErrorKind::AlreadyExists)
+            .next("choose another name; if it holds a share's files, give --existing instead of --size"));
+    }
+    args.settings
+        .create_requested(cluster, request, ExportTime::AtCreation)
+        .await?;
+    let volume = admin.volume(name).await?;
+    let status = admin.finish_new_share(&volume, interrupt()?).await?;
+    Ok(status)
+}
+
+async fn share_existing(
+    cluster: &Cluster,
+    args: &CreateArgs,
+    local: &LocalGateways,
+) -> Outcome<ClusterStatus> {
+    let admin = cluster.admin();
+    let mut gateways = args.gateways()?;
+    if admin
+        .volume(&args.name)
+        .await?
+        .options
+        .encryption
+        .is_encrypted()
+    {
+        // `unlock-volume` gives the key only to the gateways on this host.
+        gateways.preferred = local.names().into_iter().map(str::to_owned).collect();
+    }
+    let request = ShareVolume {
+        volume: args.name.clone(),
+        gateways,
+        floating_ip: args.floating_ip.0,
+        settings: ShareChange {
+            allow: args.allow.iter().copied().collect(),
+            trust_root: args.trust_root.then_some(true),
+            ..ShareChange::default()
+        },
+    };
+    let status = admin.share_volume(request, interrupt()?).await?;
+    Ok(status)
+}
+
+fn interrupt<'a>() -> Outcome<BoxFuture<'a, &'a str>> {
+    let mut stop = StopSignals::catch()?;
+    Ok(Box::pin(async move { stop.next().await }))
+}
