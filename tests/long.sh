@@ -4,7 +4,7 @@
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
 LONG_TESTS=(release deployment upgrade arm64 rolling-upgrade released-examples api aws lvm disks healing snapshots multipath
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
-    nfs-failover kubernetes-members network chaos soak simulation backup-seeds browse model hostile shipped-binary)
+    shares kubernetes-members network chaos soak simulation backup-seeds browse model hostile shipped-binary)
 # The releases from which a rolling upgrade must work.
 OLD_RELEASES=(a64ec05 455397e 7c33771 a50358f)
 # One line for each run of a test: its name, result, commit and seconds, separated by tabs.
@@ -120,7 +120,7 @@ long_test() {
             provide_perl_tls
             can_boot_debian "$1" jq perl-tls && step "$1" with_program tests/vm/proxmox
             ;;
-        nvme | csi | nfs-failover)
+        nvme | csi | shares)
             provide zstd:zstd protoc:protobuf-compiler
             can_boot_debian "$1" jq curl zstd protoc && step "$1" with_program "tests/vm/$1"
             ;;

@@ -108,10 +108,9 @@ add_disk() {
     guest_disks[$1]+=" $2${4:+,$4}"
 }
 
-# add_package GUEST...: gives each guest a disk with the files of the package, for `install_package` in inside/common.sh.
-# Reading a disk takes an emulated guest less time than ssh and dpkg would.
-add_package() {
-    local files=$dir/package-files name
+# lay_out_package DIR: the package's files, with its script in root/.
+lay_out_package() {
+    local files=$1
     rm -rf "$files"
     mkdir -p "$files/usr/bin"
     strip -o "$files/usr/bin/cluster" "$binary"
@@ -121,6 +120,13 @@ add_package() {
     install -D -m 644 "$repo/deploy/systemd/md99.sysusers" "$files/usr/lib/sysusers.d/md99.conf"
     install -D -t "$files/usr/share/md99" "$repo/deploy/systemd/shutdown-guard"
     install -D -t "$files/root" "$repo/deploy/debian/postinst"
+}
+
+# add_package GUEST...: gives each guest a disk with the files of the package, for `install_package` in inside/common.sh.
+# Reading a disk takes an emulated guest less time than ssh and dpkg would.
+add_package() {
+    local files=$dir/package-files name
+    lay_out_package "$files"
     for name; do
         tar -c -f "$dir/$name-package.img" -C "$files" usr root
         add_disk "$name" package %1M

@@ -43,8 +43,7 @@ start() {
     disown
 }
 
-# cluster_starts [OPTION...]: also creates the volume tank with these options, and gives the guest `client` the cluster file.
-cluster_starts() {
+members_start() {
     local id role members=()
     for id in 1 2 3 4 5; do
         role=node
@@ -62,6 +61,11 @@ cluster_starts() {
         start "$role-$id"
     done
     await cluster init --name "$test_name" "${members[@]}"
+}
+
+# cluster_starts [OPTION...]: also creates the volume tank with these options, and gives the guest `client` the cluster file.
+cluster_starts() {
+    members_start
     add_gateway 1
     add_gateway 2
     await cluster create-volume tank --size 256MiB --stripes 5 --chunk-size 256KiB --require-all-replicas \

@@ -6,9 +6,9 @@ WORKER=/opt/worker
 # become_worker SUBNET OWN_NUMBER ALL_NUMBERS...
 become_worker() {
     local subnet=$1 own=$2 other
-    # The chart must need nothing on a host but the kernel's module.
+    # The chart must need nothing on a host but the kernel's modules.
     systemctl mask --now iscsid.socket iscsid open-iscsi
-    rm -r /etc/{iscsi,nvme} /usr/sbin/{iscsiadm,iscsid,nvme,multipath,lvm} /usr/lib/udev/rules.d/*nvm*
+    rm -r /etc/{iscsi,nvme} /usr/sbin/{iscsiadm,iscsid,nvme,multipath,lvm,nfsdcld,mount.nfs*} /usr/lib/udev/rules.d/*nvm*
 
     mkdir -p $WORKER /etc/cni/net.d
     echo "/dev/disk/by-id/virtio-worker $WORKER ext4 noatime 0 0" >>/etc/fstab

@@ -1,12 +1,20 @@
-"""The workers of tests/vm/nfs-failover. Each argument starts one."""
+"""The workers of tests/vm/shares. Each argument starts one.
+
+They append their faults and pauses to the file `events`.
+"""
 
 import fcntl
 import os
+import socket
+import sqlite3
+import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-os.chdir("/run/share")
+HOST = socket.gethostname()
+OWN = f"/mnt/{HOST}"
 
 
 def log(*words):
@@ -14,13 +22,13 @@ def log(*words):
         print(*words, file=events)
 
 
-def create(name, flags=0):
-    return os.open("/mnt/" + name, os.O_RDWR | os.O_CREAT | flags)
+def create(path, flags=0):
+    return os.open(path, os.O_RDWR | os.O_CREAT | flags)
 
 
 class Holder:
     def __init__(self):
-        self.file = create("lock", os.O_DIRECT)
+        self.file = create("/mnt/lock", os.O_DIRECT)
         fcntl.lockf(self.file, fcntl.LOCK_EX)
 
     def step(self):
@@ -30,7 +38,7 @@ class Holder:
 
 class Rival:
     def __init__(self):
-        self.file = create("lock")
+        self.file = create("/mnt/lock")
 
     def step(self):
         try:
@@ -41,35 +49,25 @@ class Rival:
 
 
 class Renamer:
-    """Renames N to N+1, so the next rename finds an acknowledged one that was undone."""
-
-    count = 0
+    """Each change needs the one before it, so it finds one that was undone."""
 
     def __init__(self):
-        os.mkdir("/mnt/names")
-        os.close(create("names/0"))
+        self.count = 0
+        os.close(create(f"{OWN}/0"))
 
     def step(self):
-        try:
-            os.rename(f"/mnt/names/{Renamer.count}", f"/mnt/names/{Renamer.count + 1}")
-            Renamer.count += 1
-        except FileNotFoundError:
-            with open("/proc/sys/vm/drop_caches", "w") as caches:
-                caches.write("3")
-            (found,) = map(int, os.listdir("/mnt/names"))
-            log(
-                "replayed rename:"
-                if found == Renamer.count + 1
-                else "FAULT lost rename:",
-                f"ENOENT for {Renamer.count}, the server has {found}",
-            )
-            Renamer.count = found
+        os.rename(f"{OWN}/{self.count}", f"{OWN}/{self.count + 1}")
+        self.count += 1
+        os.mkdir(f"{OWN}/directory")
+        os.link(f"{OWN}/{self.count}", f"{OWN}/directory/link")
+        os.unlink(f"{OWN}/directory/link")
+        os.rmdir(f"{OWN}/directory")
 
 
 class Writer:
     def __init__(self):
-        self.file = create("data")
-        self.direct = create("data", os.O_DIRECT)
+        self.file = create(f"{OWN}/data")
+        self.direct = create(f"{OWN}/data", os.O_DIRECT)
         self.data = bytearray()
 
     def step(self):
@@ -77,33 +75,85 @@ class Writer:
         os.pwrite(self.file, block, len(self.data))
         os.fsync(self.file)
         self.data += block
-        if os.path.exists("verify"):
-            if os.pread(self.direct, len(self.data), 0) != self.data:
-                log("FAULT lost write")
-            log(
-                "total",
-                len(self.data) // 4096,
-                "verified writes,",
-                Renamer.count,
-                "renames",
-            )
-            os.remove("verify")
+
+    def verify(self):
+        if os.pread(self.direct, len(self.data), 0) != self.data:
+            log("FAULT lost write")
+
+
+class Database:
+    """Both clients append to one table. A broken lock would repeat a number."""
+
+    def __init__(self):
+        self.count = 0
+        self.db = sqlite3.connect("/mnt/db", timeout=600, isolation_level=None)
+        self.db.execute("create table if not exists log (number unique, host)")
+
+    def step(self):
+        self.db.execute("insert into log select count(*), ? from log", [HOST])
+        self.count += 1
+
+    def verify(self):
+        rows = self.db.execute("select count(*) from log where host = ?", [HOST])
+        found = rows.fetchall() + self.db.execute("pragma integrity_check").fetchall()
+        if found != [(self.count,), ("ok",)]:
+            log("FAULT database", found, "after", self.count)
 
 
 def run(name):
     worker = globals()[name.title()]()
-    deadline = time.monotonic() + 3600
+    deadline = time.monotonic() + 7200
     while (began := time.monotonic()) < deadline:
         try:
             worker.step()
-        except OSError as error:
-            log("FAULT", name, error.strerror)
-        if time.monotonic() - began > 0.5:
-            log("pause", name, round(time.monotonic() - began, 1))
-        open(name + ".progress", "w").close()
+            if time.monotonic() - began > 1:
+                log("pause", name, round(time.monotonic() - began, 1))
+            if os.path.exists(name + ".asked"):
+                if hasattr(worker, "verify"):
+                    worker.verify()
+                os.remove(name + ".asked")
+        except (OSError, sqlite3.Error) as error:
+            log("FAULT", name, error)
         if name != "renamer" or not os.path.exists("busy"):
-            time.sleep(0.5)
+            time.sleep(1)
 
 
-for name in sys.argv[1:]:
-    threading.Thread(target=run, args=[name]).start()
+def lose_replies():
+    """Makes one change of each kind while this host drops the server's packets."""
+    changes = {
+        "rename": lambda at: os.rename(f"{at}/old", f"{at}/new"),
+        "unlink": lambda at: os.unlink(f"{at}/old"),
+        "link": lambda at: os.link(f"{at}/old", f"{at}/new"),
+        "mkdir": lambda at: os.mkdir(f"{at}/new"),
+        "symlink": lambda at: os.symlink("old", f"{at}/new"),
+        "create": lambda at: os.close(create(f"{at}/new", os.O_EXCL)),
+    }
+    for name in changes:
+        os.mkdir(f"{OWN}/{name}")
+        os.close(create(f"{OWN}/{name}/old"))
+    rules = "type filter hook input priority 0; tcp sport 2049 drop;"
+    mute = ["nft", f"table ip mute {{ chain in {{ {rules} }}; }}"]
+    muted = threading.Barrier(len(changes), lambda: subprocess.run(mute, check=True))
+
+    def change(name):
+        # With these caches filled, the change is the next call that the thread sends.
+        # Linux may distrust the access rights that it cached before a thread began.
+        for path in (f"{OWN}/{name}", f"{OWN}/{name}/old"):
+            os.stat(path)
+            assert os.access(path, os.W_OK)
+        muted.wait(60)
+        changes[name](f"{OWN}/{name}")
+
+    with ThreadPoolExecutor(len(changes)) as pool:
+        list(pool.map(change, changes))
+    for name in changes:
+        expected = {"rename": ["new"], "unlink": []}.get(name, ["new", "old"])
+        assert sorted(os.listdir(f"{OWN}/{name}")) == expected, name
+
+
+os.makedirs(OWN, exist_ok=True)
+for argument in sys.argv[1:]:
+    if argument == "lose-replies":
+        lose_replies()
+    else:
+        threading.Thread(target=run, args=[argument]).start()

@@ -1,0 +1,85 @@
+# shellcheck shell=bash
+# The guests' side of tests/vm/shares.
+
+# shellcheck disable=SC2034 # common.sh reads it.
+AWAIT_TIMEOUT_S=180
+
+# ---- A gateway's host
+
+# become_gateway ADDRESS MEMBERS_HOST
+become_gateway() {
+    await test -b /dev/disk/by-id/virtio-package
+    tar -x -m -f /dev/disk/by-id/virtio-package
+    disable_busy_polling
+    dpkg --install 1.deb
+    echo 'the key of every encrypted share in this test' >/etc/md99/key
+    printf '%s\n' "name = '$HOSTNAME'" "members = ['$2:7410', '$2:7420', '$2:7430']" "listen = '$1:7410'" "portal = '$1:3260'" \
+        'insecure = true' >/etc/md99/gateway.toml
+    systemctl enable --now md99-gateway
+    sync
+}
+
+# The server's own namespaces, which only its thread and nfsdcld have.
+in_server() { nsenter --target "$(pgrep -nx nfsdcld)" --mount "$@"; }
+
+has_files() { in_server ls -d "${@/#//run/md99-shares/volume/files/}"; }
+
+has_no_server() { ! pgrep -x 'nfsd|nfsdcld' && ! compgen -G '/sys/class/nvme/*'; }
+
+replayed_changes() { journalctl -u md99-shares | grep -c 'the previous server had made'; }
+
+# start_plain_server VOLUME: the host's own nfsd, with as many threads as a share has.
+start_plain_server() {
+    mount --mkdir -o noatime "$(connect "$1")" /srv/plain
+    printf '%s\n' '[nfsd]' threads=56 >/etc/nfs.conf
+    echo '/srv/plain/files *(rw,sync,fsid=0,no_subtree_check)' >/etc/exports
+    systemctl start nfs-server
+}
+
+stop_plain_server() {
+    systemctl stop nfs-server nfsdcld
+    : >/etc/exports
+    umount /srv/plain
+    cluster disconnect-volume "$1"
+}
+
+# ---- A client
+
+start_load() {
+    echo "$@" >load.names
+    touch events
+    systemd-run --quiet --same-dir --unit load python3 inside/nfs_load.py "$@"
+    await_progress
+}
+
+# Every worker makes a step, and verifies what it has written.
+await_progress() {
+    local workers
+    read -ra workers <load.names
+    touch "${workers[@]/%/.asked}"
+    await has_answered
+}
+
+has_answered() {
+    if grep -m 5 FAULT events; then fail 'the load has seen a fault'; fi
+    ! compgen -G '*.asked' >/dev/null
+}
+
+# Prints the longest pause of any worker since the last call.
+take_pause() {
+    rm -f busy
+    await_progress >&2
+    await_progress >&2
+    cat events >&2
+    awk '$3 > most { most = $3 } END { print most + 0 }' events
+    : >events
+}
+
+is_larger_than() { [ "$(df --block-size=1M --output=size "$1" | tail -n 1)" -gt "$2" ]; }
+
+# write_rate WRITERS: prints the writes a second, with a file for each writer.
+write_rate() {
+    fio --name "$HOSTNAME" --directory /mnt --numjobs "$1" --thread --size 256k --bs 4k --rw randwrite --direct 1 --sync 1 \
+        --overwrite 1 --time_based --ramp_time 1 --runtime 5 --group_reporting --output-format json --output fio.json >&2
+    jq '.jobs[0].write.iops | round' fio.json
+}
