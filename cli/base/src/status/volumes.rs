@@ -222,7 +222,7 @@ fn add_io(
     }
     // These causes have findings of their own.
     let is_explained = |warning: &Reason| match warning.code {
-        ReasonCode::ShareStarting => true,
+        ReasonCode::ShareStarting => volume.share().is_some(),
         ReasonCode::PartnerUnlinked => {
             volume.is_withheld()
                 || volume

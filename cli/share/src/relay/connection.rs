@@ -111,10 +111,12 @@ pub async fn serve(
         let _ = connection.changes.acquire_many(MAX_CHANGES).await;
         ended
     };
+    let mut failure = connection.relay.failure.subscribe();
     let ended = tokio::select! {
         ended = calls => ended,
         ended = connection.pass_replies(from_nfsd) => ended,
         error = connection.watch() => Err(error),
+        _ = failure.wait_for(Option::is_some) => Ok(()),
     };
     connection.pending.take();
     tracing::debug!(%client, ?ended, "NFS connection closed");
