@@ -95,7 +95,7 @@ impl Keeper {
     }
 
     /// The server has disconnected from the volume. Returns true if that counts as a failure: a
-    /// server that was told to stop may have lost its volume first.
+    /// server that is stopping on order may have lost its volume first.
     pub fn on_ended(&mut self, now_ms: u64, blame: Option<Blame>) -> bool {
         let has_failed = blame.is_some() && matches!(self.phase, Phase::Running(_));
         self.phase = Phase::Idle;

@@ -37,7 +37,7 @@ use crate::nfs::status;
 pub const SHARED_TURNS: usize = 48;
 /// A further connection is closed.
 const MAX_CONNECTIONS: usize = 256;
-/// The refused connections that are told so at a time. Further ones are closed.
+/// Most refused connections that get denials at a time. Further ones are closed.
 const MAX_REFUSED: usize = 8;
 /// Only root can send from a lower port. Any other user could claim to be anyone.
 const FIRST_USER_PORT: u16 = 1024;

@@ -78,7 +78,7 @@ impl From<Failure> for Fault {
     }
 }
 
-/// Serves the share until the server fails or is told to stop.
+/// Serves the share until the server fails or is stopped.
 pub async fn run(server: Arc<Server>) -> Result<(), Fault> {
     tracing::info!(share = server.order.name, "starting the share's server");
     let ended = async {
