@@ -4,9 +4,11 @@
 //! run derives its plan from the hosts and the cluster, so a run may end at any point.
 
 mod host;
+pub(crate) mod package;
 mod plan;
 mod rollout;
 mod safety;
+pub(crate) mod shell;
 #[cfg(test)]
 mod tests;
 
@@ -18,9 +20,10 @@ use clap::{Args, value_parser};
 use proto_cluster::cluster::ClusterStatus;
 use serde_json::json;
 
-use self::host::Shell;
-use self::plan::{Format, HELM_ADVICE, Host, Package, Probe, Release, Step};
+use self::package::{Format, Package, Release};
+use self::plan::{HELM_ADVICE, Host, Probe, Step};
 use self::rollout::Rollout;
+use self::shell::{HostKeys, Shell};
 use super::drill::{parse_host, parse_word};
 use crate::config::Cluster;
 use crate::dev::layout::Kind;
@@ -73,11 +76,11 @@ pub(crate) async fn run(config: Option<&Path>, args: UpgradeArgs) -> Outcome {
     let daemons = facts::locate(&status.view, &args.host)?;
     let mut hosts = select_hosts(&cluster, &status, &daemons, &args)?;
     let timeout = Duration::from_secs(args.timeout);
-    let shell = Shell::new(args.ssh.clone(), timeout);
+    let shell = Shell::new(args.ssh.clone(), timeout, HostKeys::AsConfigured);
     for host in &mut hosts {
         if !args.dry_run {
             shell
-                .lock(host)
+                .lock_host(host)
                 .await
                 .map_err(|failure| unreachable_host(failure, host, &args.ssh))?;
         }
@@ -233,13 +236,7 @@ async fn describe(shell: &Shell, hosts: &[Host], paths: &[PathBuf]) -> Outcome<V
         else {
             continue;
         };
-        let described = shell.describe(host, path, format).await;
-        let description = described.map_err(|failure| {
-            failure
-                .while_doing(&format!("checking {}", path.display()))
-                .next("if the file is damaged, download it again")
-        })?;
-        packages.push(Package::parse(path, format, &description)?);
+        packages.push(shell.describe(&host.address, path, format).await?);
     }
     Ok(packages)
 }

@@ -1,10 +1,9 @@
 //! Decides, without I/O, which package each host gets and which steps it still needs.
 
-use std::path::{Path, PathBuf};
-
 use proto_cluster::cluster::ClusterStatus;
 use proto_cluster::level::FeatureLevel;
 
+use super::package::{Format, Package, Release, fitting, value};
 use super::safety::is_up;
 use crate::dev::layout::Kind;
 use crate::drill::backend::ssh::unit_name;
@@ -13,9 +12,6 @@ use crate::failure::{Failure, Outcome};
 
 pub(super) const DASHBOARD: &str = "md99-dashboard.service";
 pub(super) const HELM_ADVICE: &str = "upgrade a cluster in Kubernetes with `helm upgrade`";
-
-/// The major, minor and patch numbers of a version.
-pub(super) type Release = [u32; 3];
 
 /// The first release that supports each feature level.
 const FIRST_RELEASES: [(FeatureLevel, Release); 6] = [
@@ -26,77 +22,6 @@ const FIRST_RELEASES: [(FeatureLevel, Release); 6] = [
     (FeatureLevel::TENANT_LIMITS, [0, 5, 0]),
     (FeatureLevel::LAYOUT_7, [0, 6, 0]),
 ];
-
-/// Reads the start of a program's or a package's version, such as `0.5.0-1.el9`.
-pub(super) fn release(version: &str) -> Option<Release> {
-    let mut numbers = version
-        .split(|c: char| !c.is_ascii_digit())
-        .map(|number| number.parse::<u32>().ok());
-    Some([numbers.next()??, numbers.next()??, numbers.next()??])
-}
-
-/// The rest of the first line that begins with the word `key`.
-fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
-    text.lines()
-        .find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
-}
-
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Format {
-    Deb,
-    Rpm,
-}
-
-impl Format {
-    pub(super) fn of_file(path: &Path) -> Option<Self> {
-        Self::named(path.extension()?.to_str()?)
-    }
-
-    fn named(word: &str) -> Option<Self> {
-        match word {
-            "deb" => Some(Self::Deb),
-            "rpm" => Some(Self::Rpm),
-            _ => None,
-        }
-    }
-}
-
-pub(super) struct Package {
-    pub(super) path: PathBuf,
-    pub(super) format: Format,
-    /// With the package's revision.
-    pub(super) version: String,
-    pub(super) release: Release,
-    architecture: String,
-}
-
-impl Package {
-    /// `description` has a line `package NAME VERSION ARCHITECTURE`.
-    pub(super) fn parse(path: &Path, format: Format, description: &str) -> Outcome<Self> {
-        let words: Vec<&str> = value(description, "package")
-            .unwrap_or_default()
-            .split(' ')
-            .collect();
-        if let ["md99", version, architecture] = words[..]
-            && let Some(release) = release(version)
-        {
-            let version = version.to_owned();
-            let architecture = architecture.to_owned();
-            return Ok(Self {
-                path: path.to_owned(),
-                format,
-                version,
-                release,
-                architecture,
-            });
-        }
-        Err(Failure::usage(format!(
-            "{} is not the package md99, but `{}`",
-            path.display(),
-            words.join(" ")
-        )))
-    }
-}
 
 /// Refuses packages of several releases, and a release that cannot run at the cluster's feature
 /// level.
@@ -137,7 +62,7 @@ pub(super) struct Probe(pub(super) String);
 
 impl Probe {
     pub(super) fn format(&self) -> Option<Format> {
-        Format::named(value(&self.0, "system")?.split_once(' ')?.0)
+        Format::of_host(&self.0)
     }
 
     pub(super) fn is_stopped(&self, daemon: &Daemon) -> bool {
@@ -224,24 +149,6 @@ impl Host {
         1 + u8::from(self.daemons.iter().any(|daemon| daemon.name == leader))
     }
 
-    fn package<'a>(&self, packages: &'a [Package]) -> Outcome<&'a Package> {
-        let system = value(&self.probe.0, "system").unwrap_or("neither dpkg nor rpm");
-        let fits = |package: &&Package| {
-            self.probe.format() == Some(package.format)
-                && system.split(' ').nth(1) == Some(package.architecture.as_str())
-        };
-        let fitting: Vec<&Package> = packages.iter().filter(fits).collect();
-        match fitting[..] {
-            [package] => Ok(package),
-            _ => Err(Failure::new(format!(
-                "{} of the packages fit {} ({system})",
-                fitting.len(),
-                self.address
-            ))
-            .next("give exactly one package for each format and architecture")),
-        }
-    }
-
     /// What is left to do on this host. It is empty if the host is done.
     pub(super) fn steps<'a>(
         &'a self,
@@ -277,7 +184,7 @@ impl Host {
                 )));
             }
         }
-        let package = self.package(packages)?;
+        let package = fitting(packages, &self.address, &self.probe.0)?;
         let installs = value(&self.probe.0, "installed") != Some(package.version.as_str());
         let is_old = |unit: &str| match value(&self.probe.0, unit) {
             Some("old") => true,

@@ -6,9 +6,10 @@ use client_admin::admin::{ExportVolume, GatewayRequest};
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::ClusterStatus;
 
-use super::host::Shell;
-use super::plan::{DASHBOARD, Host, Release, Step};
+use super::package::Release;
+use super::plan::{DASHBOARD, Host, Step};
 use super::safety;
+use super::shell::Shell;
 use crate::config::Cluster;
 use crate::dev::layout::Kind;
 use crate::drill::backend::ssh::unit_name;
@@ -37,7 +38,7 @@ impl<'a> Rollout<'a> {
         for step in steps {
             render::line(format!("{}: {}", host.address, step.words()));
             match *step {
-                Step::Install(package) => self.shell.install(host, package).await?,
+                Step::Install(package) => self.shell.install(&host.address, package).await?,
                 Step::Start(daemon) => self.start(host, daemon).await?,
                 Step::Restart(daemon) if daemon.kind == Kind::Gateway => {
                     self.restart_gateway(host, daemon, &mut swapped).await?;

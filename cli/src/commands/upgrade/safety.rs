@@ -8,7 +8,7 @@ use proto_base::id::{NodeId, VolumeId};
 use proto_cluster::cluster::{ClusterStatus, ReasonCode, VolumeInfo};
 use proto_placement::observed::ObservedCluster;
 
-use super::plan::{Release, release};
+use super::package::{Release, release};
 use crate::dev::layout::Kind;
 use crate::drill::facts::Daemon;
 use crate::gateway;

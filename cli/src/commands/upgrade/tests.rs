@@ -217,7 +217,7 @@ fn an_owner_swaps_with_its_partner_once_that_is_a_path() {
 fn a_gateway_recovers_with_the_new_version_and_its_keys() {
     let mut status = example::status();
     let gateway = daemon(Kind::Gateway, "gateway-1");
-    let release = plan::release(&Software::current().version).unwrap();
+    let release = package::release(&Software::current().version).unwrap();
     let tank = [status.view.volumes[0].id];
     assert!(
         safety::recovery_obstacle(&status, &gateway, release, &tank)
