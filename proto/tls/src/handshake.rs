@@ -115,7 +115,7 @@ pub async fn handshake(
                 ReceiveError::Io(error) => TlsError::from(error).into(),
                 other => other.into(),
             });
-        // Up to md99 0.4.0, a close_notify follows a refusal, and one read may get both.
+        // A close_notify follows a refusal, and one read may get both.
         if let Some(reply) = greeting.reader.reply().map_err(ReceiveError::Frame)? {
             break (reply, received);
         }

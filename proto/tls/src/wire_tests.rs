@@ -8,9 +8,11 @@ use proto_cluster::cluster::Principal;
 use proto_frame::frame::{FrameReader, Outgoing, Request, block_sums};
 use proto_frame::runtime::wire::{Greeting, ReceiveError, Receiver, Sender, Wire};
 use proto_frame::runtime::workers;
+use rustls::PeerMisbehaved;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsStream;
 
 use crate::handshake::{HandshakeError, Rejection, handshake};
 use crate::tls::{Authority, Expect, Stream, Tls};
@@ -161,6 +163,98 @@ async fn large_frames_before_an_invalid_one_are_delivered() {
     );
 }
 
+/// Replaces the key of rustls, and asks its peer to do the same.
+fn request_key_update(stream: &mut TlsStream<TcpStream>) {
+    match stream {
+        TlsStream::Client(stream) => stream.get_mut().1.refresh_traffic_keys().unwrap(),
+        TlsStream::Server(stream) => stream.get_mut().1.refresh_traffic_keys().unwrap(),
+    }
+}
+
+/// The record layer of a server.
+#[derive(Clone, Copy, Debug)]
+enum Records {
+    Own,
+    Rustls,
+}
+
+/// Connects rustls to a server.
+async fn rustls_client(server: Records) -> (Box<TlsStream<TcpStream>>, End) {
+    let (tls, _dir, near, far) = sockets(true).await;
+    let accept = async {
+        match server {
+            Records::Own => end(tls.accept_for_frames(far).await.unwrap().0),
+            Records::Rustls => {
+                let stream = tls.accept(far).await.unwrap().0;
+                let wire = Wire::new(stream, FrameReader::default()).unwrap();
+                wire.split(0).unwrap()
+            }
+        }
+    };
+    let (client, server) = tokio::join!(tls.connect(near, &Expect::AnyNode), accept);
+    let Stream::Tls(client) = client.unwrap().0 else {
+        panic!("the connection is secure")
+    };
+    (client, server)
+}
+
+fn ping() -> Bytes {
+    Request::Ping.encode(1, AttachId::default(), 0).head
+}
+
+#[tokio::test]
+async fn key_updates_without_data_have_the_same_limit_as_in_rustls() {
+    const LIMIT: usize = 32;
+    for records in [Records::Own, Records::Rustls] {
+        let (mut client, mut server) = rustls_client(records).await;
+        for updates in [LIMIT, LIMIT, LIMIT + 1] {
+            for _ in 0..updates {
+                request_key_update(&mut client);
+            }
+            client.write_all(&ping()).await.unwrap();
+            client.flush().await.unwrap();
+            let (received, error, _) = exchange(&mut server, queue(&[]), 1).await;
+            if updates == LIMIT {
+                assert_eq!(received, [Request::Ping], "{records:?}: {error:?}");
+                continue;
+            }
+            let Some(ReceiveError::Tls(error)) = error else {
+                panic!("{records:?}: {error:?}")
+            };
+            assert_eq!(
+                error,
+                rustls::Error::from(PeerMisbehaved::TooManyKeyUpdateRequests)
+            );
+        }
+    }
+}
+
+/// Without the alert, rustls reports an unexpected end of file.
+#[tokio::test]
+async fn a_dropped_sender_sends_close_notify() {
+    for records in [Records::Own, Records::Rustls] {
+        let (mut client, mut server) = rustls_client(records).await;
+        exchange(&mut server, queue(&[Request::Ping]), 0).await;
+        drop(server);
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, ping(), "{records:?}");
+    }
+}
+
+#[tokio::test]
+async fn close_notify_follows_the_last_frame_of_a_greeting() {
+    let (tls, _dir, near, far) = sockets(true).await;
+    let (client, server) = tokio::join!(
+        tls.connect(near, &Expect::AnyNode),
+        tls.accept_for_frames(far)
+    );
+    server.unwrap().0.close_with(ping()).await.unwrap();
+    let mut received = Vec::new();
+    client.unwrap().0.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received, ping());
+}
+
 /// Earlier releases leave the records to rustls.
 #[tokio::test]
 async fn records_and_key_updates_agree_with_rustls() {
@@ -181,15 +275,7 @@ async fn records_and_key_updates_agree_with_rustls() {
         let Stream::Tls(mut stream) = theirs.unwrap().0 else {
             panic!("the connection is secure")
         };
-        // This replaces the key of rustls, and asks for ours to be replaced.
-        match &mut *stream {
-            tokio_rustls::TlsStream::Client(stream) => {
-                stream.get_mut().1.refresh_traffic_keys().unwrap()
-            }
-            tokio_rustls::TlsStream::Server(stream) => {
-                stream.get_mut().1.refresh_traffic_keys().unwrap()
-            }
-        }
+        request_key_update(&mut stream);
         let mut theirs = Wire::new(Stream::Tls(stream), FrameReader::default())
             .unwrap()
             .split(0)
@@ -220,7 +306,6 @@ async fn records_and_key_updates_agree_with_rustls() {
     }
 }
 
-/// Earlier releases refuse in this way.
 #[tokio::test]
 async fn a_refusal_keeps_its_reason_when_a_close_notify_follows() {
     let (tls, _dir, near, far) = sockets(true).await;

@@ -10,6 +10,7 @@
 //!   share, the `hostile` program any amount, and `tests/fuzz` the same functions under cargo-fuzz;
 //! - [`memory`]: memory accounting;
 //! - [`frames`], [`replica`]: the replica protocol, requests to a replica, and metadata files;
+//! - [`tls`]: the TLS records of a data connection;
 //! - [`iscsi`], [`portal`], [`unit`]: initiator connections and SCSI commands;
 //! - [`nvme`]: NVMe/TCP connections and commands;
 //! - [`nbd`]: connections to `serve-nbd`;
@@ -30,6 +31,7 @@ pub mod replica;
 pub mod source;
 #[cfg(test)]
 mod tests;
+pub mod tls;
 pub mod unit;
 
 pub use drive::{Failure, Report, Until, check, corpus, corpus_dir, drive, replay};
@@ -61,6 +63,15 @@ pub const TARGETS: &[Target] = &[
         seeds: frames::seeds,
         words: frames::WORDS,
         records: frames::records,
+    },
+    Target {
+        name: "tls",
+        about: "TLS records from a peer that has the keys, in pieces",
+        run: tls::run,
+        memory: tls::MEMORY,
+        seeds: tls::seeds,
+        words: tls::WORDS,
+        records: tls::records,
     },
     Target {
         name: "requests",

@@ -78,6 +78,10 @@ fn frames() {
     run("frames", 50_000);
 }
 #[test]
+fn tls() {
+    run("tls", 3_000);
+}
+#[test]
 fn requests() {
     run("requests", 4_000);
 }

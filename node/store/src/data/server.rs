@@ -189,9 +189,9 @@ async fn read_handshake(
 }
 
 /// Tells the peer why it is refused, if it still listens.
-async fn refuse(mut handshake: Greeting, hello: &Header, reply: &Reply) {
+async fn refuse(handshake: Greeting, hello: &Header, reply: &Reply) {
     let _ = handshake
-        .send(
+        .close_with(
             reply
                 .encode(hello.channel, AttachId::default(), hello.tag)
                 .head,

@@ -2,7 +2,9 @@
 
 mod handshake;
 mod key;
-pub(crate) mod records;
+// Public only for the fuzz target. No facade exports it.
+#[doc(hidden)]
+pub mod records;
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

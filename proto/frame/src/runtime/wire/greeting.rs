@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::receiver::Decryption;
-use super::{ReceiveError, Wire};
+use super::{ReceiveError, Wire, notify_close};
 use crate::frame::{Encoded, FrameReader, Outgoing};
 use crate::tls::records::Sealer;
 use crate::tls::{Handshake, invalid};
@@ -51,6 +51,18 @@ impl Greeting {
         });
         sealer.seal(&mut frames, usize::MAX, &mut records)?;
         self.socket.write_all(&records).await
+    }
+
+    /// Sends a last frame without a payload, and closes the connection.
+    ///
+    /// # Errors
+    /// The connection has failed.
+    pub async fn close_with(mut self, head: Bytes) -> io::Result<()> {
+        self.send(head).await?;
+        if let Some((sealer, _)) = self.tls {
+            notify_close(&self.socket, sealer);
+        }
+        Ok(())
     }
 
     /// Waits for input, and adds it to `reader`.

@@ -14,6 +14,7 @@ use std::io;
 pub use greeting::Greeting;
 use receiver::Decryption;
 pub use receiver::{ReceiveError, Receiver};
+use rustix::net::SendFlags;
 pub use sender::Sender;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
@@ -83,5 +84,13 @@ impl Wire {
             Receiver::new(incoming, decryption, self.reader),
             Sender::new(now, outgoing, sealer),
         ))
+    }
+}
+
+/// Sends `close_notify` if the socket has room, because closing never waits for the peer. Every
+/// earlier record must be in the socket.
+fn notify_close(socket: &TcpStream, sealer: Sealer) {
+    if let Ok(record) = sealer.close_notify() {
+        let _ = rustix::net::send(socket, &record, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
     }
 }

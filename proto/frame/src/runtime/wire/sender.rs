@@ -12,6 +12,7 @@ use tokio::io::Interest;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::Instant;
 
+use super::notify_close;
 use crate::flow::Pacer;
 use crate::frame::Outgoing;
 use crate::runtime::socket::{self, TcpStats};
@@ -272,6 +273,14 @@ impl Sender {
 impl Drop for Sender {
     fn drop(&mut self) {
         self.set_stall(Stall::None);
+        // After an unsent record, the peer would take the alert for a forgery. A worker's job has
+        // the sealer, so the alert cannot overtake its writes either.
+        let batch = self.batch.get_mut();
+        if batch.is_empty()
+            && let Some(sealer) = batch.tls.take()
+        {
+            notify_close((*self.socket).as_ref(), sealer);
+        }
     }
 }
 

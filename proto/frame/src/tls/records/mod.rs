@@ -1,9 +1,10 @@
 //! TLS 1.3 records after the handshake (RFC 8446 §5), without I/O. They are encrypted in place, and
 //! decrypted in place or into the buffer of their payload.
 //!
-//! rustls does the handshake and derives every key. Its own record layer would copy each received
-//! byte three times, and would make both directions share a lock.
+//! rustls does the handshake and derives every key. In 0.23, its own record layer would copy each
+//! received byte three times, and would make both directions share a lock.
 
+mod key_updates;
 #[cfg(test)]
 mod tests;
 
@@ -14,13 +15,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rustls::kernel::KernelConnection;
 use rustls::{AlertDescription, Connection, Error, InvalidMessage};
 
+use self::key_updates::{KEY_UPDATE, KeyUpdates, Update};
 use super::key::{Key, Secrets, TAG_BYTES};
 use crate::frame::Outgoing;
 use crate::runtime::wire::ReceiveError;
 
 pub(super) const HEADER_BYTES: usize = 5;
 const MAX_PLAIN_BYTES: usize = 16 << 10;
-pub(crate) const MAX_RECORD_BYTES: usize = HEADER_BYTES + MAX_PLAIN_BYTES + 256;
+pub const MAX_RECORD_BYTES: usize = HEADER_BYTES + MAX_PLAIN_BYTES + 256;
 /// The header, the content type and the tag.
 const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
 /// A key is replaced after about a third of what §5.5 allows for AES-GCM.
@@ -30,11 +32,11 @@ const RECORDS_PER_KEY: u64 = 1 << 23;
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const DATA: u8 = 23;
-/// The start of a KeyUpdate message. One more byte says whether the peer must update its key too.
-const KEY_UPDATE: [u8; 4] = [24, 0, 0, 1];
+/// The alert's level, which is "warning", and its description.
+const CLOSE_NOTIFY: [u8; 2] = [1, 0];
 
 /// Takes the plaintext of a connection.
-pub(crate) trait Plaintext {
+pub trait Plaintext {
     /// Copies the next bytes.
     fn put(&mut self, bytes: &[u8]) -> Result<(), ReceiveError>;
     /// The final place of the next `bytes` bytes, if it is known and in one piece.
@@ -44,7 +46,7 @@ pub(crate) trait Plaintext {
 }
 
 /// The key schedule, which rustls keeps.
-pub(super) trait Schedule: Send {
+pub trait Schedule: Send {
     fn next_to_send(&mut self) -> Result<Secrets, Error>;
     fn next_to_receive(&mut self) -> Result<Secrets, Error>;
 }
@@ -80,12 +82,15 @@ enum Direction {
 }
 
 /// Makes the records of one connection.
-pub(crate) struct Sealer(Direction);
+pub struct Sealer(Direction);
 
 /// Reads the records of one connection.
-pub(crate) struct Opener(Direction);
+pub struct Opener {
+    direction: Direction,
+    updates: KeyUpdates,
+}
 
-pub(super) fn of_secrets(
+pub fn of_secrets(
     sending: Secrets,
     receiving: Secrets,
     schedule: Box<dyn Schedule>,
@@ -100,14 +105,14 @@ pub(super) fn of_secrets(
             shared: shared.clone(),
         })
     };
-    Ok((Sealer(own(sending)?), Opener(own(receiving)?)))
+    Ok((Sealer(own(sending)?), Opener::new(own(receiving)?)))
 }
 
 pub(crate) fn of_connection(connection: Connection) -> (Sealer, Opener) {
     let connection = Arc::new(Mutex::new(connection));
     (
         Sealer(Direction::Rustls(connection.clone())),
-        Opener(Direction::Rustls(connection)),
+        Opener::new(Direction::Rustls(connection)),
     )
 }
 
@@ -154,6 +159,30 @@ impl Sealer {
         }
         Ok(())
     }
+
+    /// Returns the connection's last record (§6.1).
+    pub fn close_notify(self) -> io::Result<Vec<u8>> {
+        let mut out = Vec::new();
+        match self.0 {
+            Direction::Own { mut key, .. } => {
+                push_record(&mut key, ALERT, CLOSE_NOTIFY.len(), &mut out, |out| {
+                    out.extend(CLOSE_NOTIFY)
+                })
+                .map_err(io::Error::other)?;
+            }
+            Direction::Rustls(connection) => {
+                // A destructor calls this, and must not panic.
+                let mut connection = connection
+                    .lock()
+                    .map_err(|_| io::Error::other("a job has panicked"))?;
+                connection.send_close_notify();
+                while connection.wants_write() {
+                    connection.write_tls(&mut out)?;
+                }
+            }
+        }
+        Ok(out)
+    }
 }
 
 /// `fill` appends `bytes` bytes of content.
@@ -185,6 +214,13 @@ fn update_key(key: &mut Key, shared: &Shared, out: &mut Vec<u8>) -> Result<(), E
 }
 
 impl Opener {
+    fn new(direction: Direction) -> Self {
+        Self {
+            direction,
+            updates: KeyUpdates::default(),
+        }
+    }
+
     /// Decrypts the whole records at the start of `input`, and returns their length. After an
     /// error, the connection must be closed.
     pub fn open(
@@ -192,7 +228,8 @@ impl Opener {
         input: &mut [u8],
         plaintext: &mut impl Plaintext,
     ) -> Result<usize, ReceiveError> {
-        let (key, shared) = match &mut self.0 {
+        let Self { direction, updates } = self;
+        let (key, shared) = match direction {
             Direction::Own { key, shared } => (key, shared),
             Direction::Rustls(connection) => {
                 return pass_through(&mut lock(connection), input, plaintext);
@@ -220,15 +257,19 @@ impl Opener {
                 key.open_into(header, body, room)?;
                 match content_of(room) {
                     Some((DATA, content)) => {
+                        updates.on_data()?;
                         let bytes = content.len();
                         plaintext.advance(bytes);
                     }
-                    other => on_control(key, shared, other)?,
+                    other => on_control(key, shared, updates, other)?,
                 }
             } else {
                 match content_of(key.open(header, body)?) {
-                    Some((DATA, content)) => plaintext.put(content)?,
-                    other => on_control(key, shared, other)?,
+                    Some((DATA, content)) => {
+                        updates.on_data()?;
+                        plaintext.put(content)?;
+                    }
+                    other => on_control(key, shared, updates, other)?,
                 }
             }
         }
@@ -247,6 +288,7 @@ fn content_of(plain: &[u8]) -> Option<(u8, &[u8])> {
 fn on_control(
     key: &mut Key,
     shared: &Shared,
+    updates: &mut KeyUpdates,
     record: Option<(u8, &[u8])>,
 ) -> Result<(), ReceiveError> {
     match record {
@@ -254,9 +296,13 @@ fn on_control(
             AlertDescription::CloseNotify => ReceiveError::Closed,
             description => Error::AlertReceived(description).into(),
         }),
-        Some((HANDSHAKE, &[ref start @ .., asks @ (0 | 1)])) if *start == KEY_UPDATE => {
-            *key = Key::new(lock(&shared.schedule).next_to_receive()?)?;
-            shared.is_update_owed.fetch_or(asks == 1, Ordering::Relaxed);
+        Some((HANDSHAKE, content)) => {
+            if let Update::Complete { wants_reply } = updates.on_handshake(content)? {
+                *key = Key::new(lock(&shared.schedule).next_to_receive()?)?;
+                shared
+                    .is_update_owed
+                    .fetch_or(wants_reply, Ordering::Relaxed);
+            }
             Ok(())
         }
         _ => Err(Error::General("the peer sent an unexpected record".into()).into()),

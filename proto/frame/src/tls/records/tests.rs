@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use rustls::ConnectionTrafficSecrets;
+use rustls::{ConnectionTrafficSecrets, PeerMisbehaved};
 
 use super::*;
 use crate::frame::Encoded;
@@ -182,6 +182,57 @@ fn alerts_and_invalid_records_end_the_connection() {
         assert!(
             matches!(open(pair(0).1, records), Err(ReceiveError::Tls(_))),
             "{case}"
+        );
+    }
+}
+
+/// The first records under a generation's key, from their types and contents.
+fn sealed(generation: u8, records: &[(u8, &[u8])]) -> Vec<u8> {
+    let mut key = Key::new(secrets(generation, 0)).unwrap();
+    let mut out = Vec::new();
+    for &(kind, content) in records {
+        push_record(&mut key, kind, content.len(), &mut out, |out| {
+            out.extend(content)
+        })
+        .unwrap();
+    }
+    out
+}
+
+#[test]
+fn a_key_update_may_be_split_over_records() {
+    let message = [24, 0, 0, 1, 1];
+    for piece_bytes in 1..=message.len() {
+        let pieces: Vec<_> = message
+            .chunks(piece_bytes)
+            .map(|piece| (HANDSHAKE, piece))
+            .collect();
+        let records = [
+            sealed(0, &pieces),
+            sealed(1, &pieces),
+            sealed(2, &[(DATA, &[7])]),
+        ];
+        assert_eq!(open(pair(0).1, records.concat()).unwrap().1, [7]);
+    }
+}
+
+#[test]
+fn only_its_own_end_may_follow_the_start_of_a_key_update() {
+    let error_after_start = |kind, content: &[u8]| match open(
+        pair(0).1,
+        sealed(0, &[(HANDSHAKE, &[24, 0]), (kind, content)]),
+    ) {
+        Err(ReceiveError::Tls(error)) => error,
+        other => panic!("{content:?}: {other:?}"),
+    };
+    assert_eq!(
+        error_after_start(DATA, &[7]),
+        Error::from(PeerMisbehaved::MessageInterleavedWithHandshakeMessage)
+    );
+    for content in [&[][..], &[0, 2], &[0, 1, 2], &[0, 1, 0, 24]] {
+        assert_eq!(
+            error_after_start(HANDSHAKE, content),
+            Error::from(InvalidMessage::InvalidKeyUpdate)
         );
     }
 }
