@@ -2,6 +2,9 @@
 
 /// Settings that md99 depends on, whatever the host's configuration and LVM's defaults are.
 const PINNED: &[&str] = &[
+    // An older LVM lacks some of these, as Ubuntu 22.04's lacks `use_devicesfile`. It would complain
+    // in every command, and fail if the host sets `abort_on_errors`.
+    "config/checks=0",
     // LVM raises its own priority to -18 by default, and would take a busy processor from the data
     // threads and raft.
     "activation/process_priority=0",
@@ -74,6 +77,12 @@ impl HostSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_older_lvm_is_told_to_ignore_the_settings_that_it_lacks() {
+        let overrides = HostSettings::parse("config {\n\tabort_on_errors=1\n}\n").overrides("[]");
+        assert!(overrides.split(' ').any(|it| it == "config/checks=0"));
+    }
 
     #[test]
     fn the_hosts_own_filter_stays_in_force() {
