@@ -2,11 +2,24 @@
 //! `finish-upgrade`.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 pub use client_admin::admin::highest_level;
-use proto_cluster::cluster::ClusterStatus;
+use proto_cluster::cluster::{ClusterStatus, Principal};
 use proto_cluster::level::Software;
+use proto_tls::host_check::build_id;
 use serde_json::{Value, json};
+
+/// What `--version` prints after the program's name. Scripts read the version as that line's second
+/// word.
+#[doc(hidden)]
+pub fn with_build() -> &'static str {
+    static TEXT: LazyLock<String> = LazyLock::new(|| {
+        let build = build_id::current().unwrap_or("unknown");
+        format!("{} (build {build})", Software::current().version)
+    });
+    &TEXT
+}
 
 /// Asks the daemons themselves for their software if the leader is md99 0.1.0, which does not
 /// collect it.
@@ -30,6 +43,29 @@ fn by_software(status: &ClusterStatus) -> BTreeMap<&Software, Vec<String>> {
     for (software, name) in members.chain(gateways) {
         if let Some(software) = software {
             groups.entry(software).or_default().push(name);
+        }
+    }
+    groups
+}
+
+/// The daemons' names, grouped by their builds. A daemon without a recent report is left out.
+fn by_build(status: &ClusterStatus) -> BTreeMap<&str, Vec<&str>> {
+    let view = &status.view;
+    let members = view
+        .members
+        .iter()
+        .map(|it| (Principal::from(it), &it.name));
+    let gateways = view
+        .gateways
+        .iter()
+        .map(|it| (Principal::Gateway(it.name.clone()), &it.name));
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (daemon, name) in members.chain(gateways) {
+        if let Some(build) = status.builds.get(&daemon) {
+            groups
+                .entry(build.as_str())
+                .or_default()
+                .push(name.as_str());
         }
     }
     groups
@@ -75,6 +111,17 @@ pub fn lines(status: &ClusterStatus) -> Vec<String> {
                 .collect()
         }
     };
+    let builds = by_build(status);
+    let daemons = status.view.members.len() + status.view.gateways.len();
+    for (build, names) in &builds {
+        if builds.len() > 1 || groups.len() > 1 {
+            lines.push(format!("  build {build}: {}", names.join(", ")));
+        } else if names.len() == daemons {
+            lines[0] += &format!(" (build {build})");
+        } else {
+            lines[0] += &format!(" (build {build} on {} of {daemons} daemons)", names.len());
+        }
+    }
     lines.extend(next_step(status).map(|step| format!("  next: {step}")));
     lines
 }

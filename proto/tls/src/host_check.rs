@@ -1,6 +1,9 @@
 //! A daemon's check of its own host, for faults that will stop it later. The leader collects the
 //! results for `status`.
 
+mod boot;
+pub mod build_id;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,8 +34,8 @@ struct Space {
     has_inodes: bool,
 }
 
-/// Checks the daemon's state directory, if it has one, and its credentials. It waits for as long as
-/// a disk hangs.
+/// Checks the daemon's state directory, if it has one, its credentials and its unit. It waits for
+/// as long as a disk hangs.
 pub async fn report(daemon: Principal, state_dir: Option<PathBuf>, tls: &Tls) -> HostReport {
     let identity = tls.identity();
     let credential_dir = if identity.is_some() {
@@ -41,18 +44,20 @@ pub async fn report(daemon: Principal, state_dir: Option<PathBuf>, tls: &Tls) ->
         None
     };
     let check = move || {
-        state_dir
+        let disk = state_dir
             .iter()
             .chain(&credential_dir)
-            .find_map(|dir| judge_dir(dir, measure(dir)))
+            .find_map(|dir| judge_dir(dir, measure(dir)));
+        (disk, boot::check(Path::new("/")), build_id::current())
     };
-    let disk = tokio::task::spawn_blocking(check).await.unwrap_or_default();
+    let (disk, unit, build) = tokio::task::spawn_blocking(check).await.unwrap_or_default();
     let sent_unix_ms = unix_ms();
     let certificate = identity.and_then(|own| judge_certificate(own.expires_unix_ms, sent_unix_ms));
     HostReport {
         daemon,
         sent_unix_ms,
-        reasons: disk.into_iter().chain(certificate).collect(),
+        reasons: disk.into_iter().chain(certificate).chain(unit).collect(),
+        build: build.map(str::to_owned),
     }
 }
 

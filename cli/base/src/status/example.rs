@@ -131,6 +131,7 @@ pub(crate) fn status() -> ClusterStatus {
             },
         }],
         hosts: Vec::new(),
+        builds: Default::default(),
         network: Default::default(),
         answered_by: NodeId(1),
         now_unix_ms: 100_000,

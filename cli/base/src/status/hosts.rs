@@ -27,7 +27,9 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         for reason in &host.reasons {
             let is_early = matches!(
                 reason.code,
-                ReasonCode::StateDiskNearlyFull | ReasonCode::CertificateNotRenewed
+                ReasonCode::StateDiskNearlyFull
+                    | ReasonCode::CertificateNotRenewed
+                    | ReasonCode::UnitDisabled
             );
             let health = if is_early || is_remote {
                 Health::Healthy

@@ -63,6 +63,7 @@ pub fn json_with(status: &ClusterStatus, areas: &Areas) -> Value {
             value["voter"] = json!(view.is_voter(member.id));
             value["host"] = json!(view.host_of(member));
             value["matched"] = json!(known.map(|known| known.matched));
+            value["build"] = json!(status.builds.get(&Principal::from(member)));
             versions::add_daemon_json(&mut value, known.and_then(|known| known.software.as_ref()));
             value
         })
@@ -79,6 +80,7 @@ pub fn json_with(status: &ClusterStatus, areas: &Areas) -> Value {
             let mut value = serde_json::to_value(gateway).expect("plain values");
             value["remote"] = json!(gateway.is_remote());
             value["heard_unix_ms"] = json!(heard_ms);
+            value["build"] = json!(status.builds.get(&Principal::Gateway(gateway.name.clone())));
             value["up"] = if status.stale {
                 Value::Null
             } else {

@@ -361,6 +361,28 @@ fn an_unfinished_upgrade_is_healthy_and_names_the_next_step() {
 }
 
 #[test]
+fn builds_are_shown_only_for_the_daemons_that_report_them() {
+    let mut status = status();
+    let node = |id| Principal::Node(NodeId(id));
+    status.builds = (1..=3).map(|id| (node(id), "aa".to_owned())).collect();
+    assert!(versions::lines(&status)[0].ends_with(" (build aa on 3 of 4 daemons)"));
+    assert!(as_json(&status)["gateways"][0]["build"].is_null());
+    status
+        .builds
+        .insert(Principal::Gateway("gateway-1".into()), "aa".into());
+    assert!(versions::lines(&status)[0].ends_with(" (build aa)"));
+    status.builds.insert(node(2), "bb".into());
+    assert_eq!(
+        versions::lines(&status)[1..3],
+        [
+            "  build aa: node-1, node-3, gateway-1",
+            "  build bb: node-2"
+        ]
+    );
+    assert_eq!(as_json(&status)["members"][1]["build"], "bb");
+}
+
+#[test]
 fn the_worst_finding_decides_health_and_all_are_listed() {
     let mut degraded = status();
     degraded.members[1].up = false;
@@ -541,6 +563,7 @@ fn a_report_from_before_a_replica_entered_the_set_degrades_nothing() {
 fn a_fault_of_a_host_degrades_health_unless_there_is_still_time() {
     for (code, expected) in [
         (ReasonCode::StateDiskFull, "DEGRADED state-disk-full 0"),
+        (ReasonCode::UnitDisabled, "HEALTHY unit-disabled 0"),
         (
             ReasonCode::StateDiskNearlyFull,
             "HEALTHY state-disk-nearly-full 0",

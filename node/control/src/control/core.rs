@@ -1360,6 +1360,7 @@ impl ControlCore {
             },
             sessions: sessions.collect(),
             hosts: if leads { hosts.collect() } else { Vec::new() },
+            builds: BTreeMap::new(),
             network: if leads {
                 self.network.clone()
             } else {

@@ -53,6 +53,7 @@ words! {
         CaRotationMissed = "ca-rotation-missed",
         ClockSkew = "clock-skew",
         HostUnreported = "host-unreported",
+        UnitDisabled = "unit-disabled",
 
         // The network.
         LinkBroken = "link-broken",

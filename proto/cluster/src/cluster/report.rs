@@ -1,5 +1,6 @@
 //! What gateways report about their volumes, and what `status` shows.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use proto_base::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
@@ -225,6 +226,8 @@ pub struct HostReport {
     pub sent_unix_ms: u64,
     /// At most [`MAX_WARNINGS`].
     pub reasons: Vec<Reason>,
+    /// The build id of the daemon's program. Releases before 0.6.0 report none.
+    pub build: Option<String>,
 }
 
 /// A daemon's host, as the daemon last reported it.
@@ -269,6 +272,9 @@ pub struct ClusterStatus {
     pub sessions: Vec<SessionStatus>,
     /// The daemons that have reported on their hosts to this leader in the last seconds.
     pub hosts: Vec<HostStatus>,
+    /// The build ids in those reports.
+    #[doc(hidden)]
+    pub builds: BTreeMap<Principal, String>,
     /// The results of the daemons' probes. Only a leader has them.
     #[doc(hidden)]
     pub network: crate::network::Network,

@@ -50,11 +50,19 @@ fn daemon(path: &str) -> Checked<Principal> {
         .map_err(|why: String| BadMessage::new("daemon", why))
 }
 
+/// A build id is only displayed, so an invalid one counts as unknown.
+fn build(id: String) -> Option<String> {
+    let is_valid =
+        (1..=MAX_NAME).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_hexdigit());
+    is_valid.then_some(id)
+}
+
 impl TryFrom<pb::HostReport> for HostReport {
     type Error = BadMessage;
     fn try_from(pb: pb::HostReport) -> Checked<Self> {
         Ok(Self {
             daemon: daemon(&pb.daemon)?,
+            build: build(pb.build),
             sent_unix_ms: pb.sent_unix_ms,
             reasons: reasons(pb.reasons, MAX_WARNINGS),
         })
@@ -64,6 +72,7 @@ impl From<HostReport> for pb::HostReport {
     fn from(h: HostReport) -> Self {
         Self {
             daemon: h.daemon.path(),
+            build: h.build.unwrap_or_default(),
             sent_unix_ms: h.sent_unix_ms,
             reasons: into_all(h.reasons),
         }
@@ -251,6 +260,11 @@ impl TryFrom<pb::ClusterStatus> for ClusterStatus {
                 })
                 .collect::<Checked<Vec<_>>>()?,
             hosts: all(pb.hosts)?,
+            builds: pb
+                .builds
+                .into_iter()
+                .filter_map(|(path, id)| Some((daemon(&path).ok()?, build(id)?)))
+                .collect(),
             network: match pb.network.as_slice() {
                 [] => Default::default(),
                 json => proto_cluster::json::from_document("network", json)?,
@@ -299,6 +313,11 @@ impl From<ClusterStatus> for pb::ClusterStatus {
                 })
                 .collect(),
             hosts: into_all(s.hosts),
+            builds: s
+                .builds
+                .into_iter()
+                .map(|(daemon, id)| (daemon.path(), id))
+                .collect(),
             network: proto_cluster::json::to_document(&s.network),
             answered_by: s.answered_by.0,
             leader_since_unix_ms: s.leader_since_unix_ms.unwrap_or(0),

@@ -19,14 +19,20 @@ const MAX_AGE: Duration = host_check::INTERVAL.saturating_mul(3);
 /// Timeout for a member's report to the leader.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The last report of each member and gateway, and when it arrived.
+struct Entry {
+    arrived: Instant,
+    host: HostStatus,
+    build: Option<String>,
+}
+
+/// The last report of each member and gateway.
 #[derive(Default)]
-pub(super) struct HostTable(Mutex<BTreeMap<Principal, (Instant, HostStatus)>>);
+pub(super) struct HostTable(Mutex<BTreeMap<Principal, Entry>>);
 
 impl HostTable {
-    fn current(&self) -> MutexGuard<'_, BTreeMap<Principal, (Instant, HostStatus)>> {
+    fn current(&self) -> MutexGuard<'_, BTreeMap<Principal, Entry>> {
         let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        reports.retain(|_, (arrived, _)| arrived.elapsed() < MAX_AGE);
+        reports.retain(|_, entry| entry.arrived.elapsed() < MAX_AGE);
         reports
     }
 
@@ -36,6 +42,7 @@ impl HostTable {
             daemon,
             sent_unix_ms,
             reasons,
+            build,
         }: HostReport,
     ) {
         let clock_ahead_ms = i64::try_from(sent_unix_ms)
@@ -43,14 +50,15 @@ impl HostTable {
             .saturating_sub_unsigned(unix_ms());
         self.current().insert(
             daemon.clone(),
-            (
-                Instant::now(),
-                HostStatus {
+            Entry {
+                arrived: Instant::now(),
+                host: HostStatus {
                     daemon,
                     clock_ahead_ms,
                     reasons,
                 },
-            ),
+                build,
+            },
         );
     }
 }
@@ -76,13 +84,18 @@ impl Services {
             }
         }
         status.hosts = hosts;
+        let reports = self.hosts.current();
+        let builds = reports
+            .iter()
+            .filter_map(|(daemon, entry)| Some((daemon.clone(), entry.build.clone()?)));
+        status.builds = builds.collect();
         status
     }
 
     /// The daemons' own reports. Only these tell their clocks.
     pub(crate) fn reported_hosts(&self, view: &ClusterView) -> Vec<HostStatus> {
         let reports = self.hosts.current();
-        let hosts = reports.values().map(|(_, host)| host);
+        let hosts = reports.values().map(|entry| &entry.host);
         hosts
             .filter(|host| is_listed(view, &host.daemon))
             .cloned()
