@@ -264,6 +264,15 @@ impl Volumes {
         volume.healing.caretaker = None;
     }
 
+    /// Keeps every share from being formatted (F1).
+    pub(crate) fn clear_blank_marks(&mut self) {
+        for volume in self.by_id.values_mut() {
+            if let Some(share) = &mut volume.options.share {
+                share.is_blank = false;
+            }
+        }
+    }
+
     /// Removes a gateway as the partner of every volume.
     pub(crate) fn forget_partner(&mut self, name: &str) {
         // A volume that is not exported still remembers its partner.

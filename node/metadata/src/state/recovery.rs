@@ -68,6 +68,8 @@ impl Metadata {
         self.applied = index;
         self.revision = index;
         self.volumes.replace(volumes);
+        // A lost entry may have cleared any mark, and only a missing replica may have the data.
+        self.volumes.clear_blank_marks();
         self.recover_catalogues(catalogues, &watermarks)?;
         self.recover_backups();
         let deleted = self
