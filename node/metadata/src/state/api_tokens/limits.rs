@@ -22,6 +22,7 @@ enum Count {
     Snapshots,
     LabelBytes,
     AccessEntries,
+    NfsShares,
 }
 
 /// A limit of the whole cluster.
@@ -43,6 +44,7 @@ impl Count {
             Self::Snapshots => (SharedCount::Snapshots, MAX_CLUSTER_SNAPSHOTS),
             Self::LabelBytes => (SharedCount::LabelBytes, MAX_CLUSTER_SNAPSHOT_LABEL_BYTES),
             Self::AccessEntries => (SharedCount::AccessEntries, MAX_ALL_ENTRIES),
+            Self::NfsShares => (SharedCount::NfsShares, SHARE_PORTS.len()),
         };
         Limit { of, total }
     }
@@ -66,6 +68,10 @@ impl Metadata {
             {
                 self.check_count(token, Count::Volumes, 1)?;
                 self.check_count(token, Count::Mirrors, mirrors.len())?;
+                let is_share = spec.options.share.is_some()
+                    || matches!(command, Command::Snapshots(SnapshotCommand::Clone { options, .. })
+                        if options.share.is_shared == Some(true));
+                self.check_count(token, Count::NfsShares, is_share.into())?;
                 let copy = mirrors
                     .iter()
                     .map(|mirror| replica_charge(mirror.size))
@@ -326,6 +332,7 @@ impl Metadata {
             Count::Snapshots,
             Count::LabelBytes,
             Count::AccessEntries,
+            Count::NfsShares,
         ];
         counts.retain(|count| {
             let kept = self
@@ -354,6 +361,7 @@ impl Metadata {
                     .sum()
             }),
             Count::AccessEntries => volume.access.entries.len(),
+            Count::NfsShares => volume.share().is_some().into(),
         }
     }
 }

@@ -253,6 +253,7 @@ pub enum SharedCount {
     LabelBytes,
     AccessEntries,
     Jobs,
+    NfsShares,
 }
 
 impl SharedCount {
@@ -264,13 +265,14 @@ impl SharedCount {
             Self::LabelBytes => "bytes of snapshot labels",
             Self::AccessEntries => "access entries",
             Self::Jobs => "jobs",
+            Self::NfsShares => "NFS shares",
         }
     }
 
     /// The objects whose removal makes room.
     fn objects(self) -> Objects {
         match self {
-            Self::Volumes | Self::Mirrors => Objects::Volumes,
+            Self::Volumes | Self::Mirrors | Self::NfsShares => Objects::Volumes,
             Self::Snapshots | Self::LabelBytes => Objects::Snapshots,
             Self::AccessEntries => Objects::Initiators,
             Self::Jobs => Objects::Jobs,
