@@ -52,13 +52,13 @@ pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
         .check_record(volume)?;
     check_complete(volume, args.force)?;
     let users = async || match initiators(&cluster, volume).await?.join(", ") {
-        users if !users.is_empty() && volume.share().is_some() => Err(Failure::new(format!(
-            "share {name} is in use: {users} is connected"
-        ))
-        .of_kind(ErrorKind::InUse)
-        .next(format!(
-            "run `cluster create-snapshot {name}@NAME`, and export that snapshot"
-        ))),
+        users if !users.is_empty() && volume.share().is_some() => {
+            Err(Failure::new(format!("share {name} is in use by {users}"))
+                .of_kind(ErrorKind::InUse)
+                .next(format!(
+                    "run `cluster create-snapshot {name}@NAME`, and export that snapshot"
+                )))
+        }
         users if users.is_empty() || args.force => Ok(users),
         users => Err(Failure::new(format!(
             "volume {name} is in use and may be being written: {users} is logged in"

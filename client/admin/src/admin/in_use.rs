@@ -116,7 +116,7 @@ impl Admin {
         let users = proto_base::text::escape_invisible(&users);
         if volume.share().is_some() {
             return Err(ErrorKind::InUse
-                .error(format!("volume {name} is in use: {users} is connected"))
+                .error(format!("volume {name} is in use by {users}"))
                 .next("unmount the share there, or unexport the volume"));
         }
         let error =

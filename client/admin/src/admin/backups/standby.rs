@@ -387,17 +387,7 @@ impl Admin {
         for volume in volumes {
             let status = self.status().await?;
             state::check_no_library_client(&status, state::volume(&status, &volume.name)?)?;
-            let name = &volume.name;
-            let users = self.initiators(volume).await?;
-            if !users.is_empty() {
-                let error = ErrorKind::InUse.error(format!(
-                    "volume {name} is in use: {} is logged in",
-                    users.join(", ")
-                ));
-                return Err(error.step(NextStep::LogOut {
-                    volume: name.clone(),
-                }));
-            }
+            self.check_no_initiator(volume).await?;
         }
         Ok(())
     }
