@@ -230,4 +230,84 @@ pub mod tests {
             assert!(!keeper.keeps_failing());
         }
     }
+
+    /// An agent with its last order. It is frozen between its turns.
+    struct Host {
+        keeper: Keeper,
+        order: Order,
+        /// The order under which its server has started, and whether that is stopping.
+        server: Option<(Order, bool)>,
+    }
+
+    impl Host {
+        fn take_turn(&mut self, now_ms: u64) {
+            match self.keeper.step(now_ms, &self.order, true) {
+                Some(Action::Start) => {
+                    assert!(self.server.replace((self.order.clone(), false)).is_none());
+                }
+                Some(Action::Stop) => self.server.as_mut().unwrap().1 = true,
+                None => {}
+            }
+        }
+
+        /// The session whose server passes messages.
+        fn serving(&self, now_ms: u64) -> Option<Epoch> {
+            let (first, is_stopping) = self.server.as_ref()?;
+            let span = serves_from_ms(first)..serves_until_ms(&self.order);
+            (!is_stopping && span.contains(&now_ms)).then_some(first.grant.as_ref()?.epoch)
+        }
+    }
+
+    /// F2 and F3.
+    #[test]
+    fn no_server_answers_after_that_of_a_later_session_has() {
+        let mut take_overs = 0;
+        for seed in 0..200 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let mut hosts = [(); 2].map(|()| Host {
+                keeper: Keeper::default(),
+                order: Order {
+                    grant: None,
+                    ..order(0, 0)
+                },
+                server: None,
+            });
+            let mut grant = order(1, 6_000).grant.unwrap();
+            let (mut now_ms, mut owner, mut latest) = (0, 0, Epoch(1));
+            for step in 0..300 {
+                now_ms += random.u64(..1_000);
+                let index = random.usize(..hosts.len());
+                let host = &mut hosts[index];
+                match random.u8(..24) {
+                    0 => {
+                        owner = index;
+                        grant.epoch = grant.epoch.next();
+                        grant.old_lease_until_ms = grant.lease_until_ms.max(now_ms);
+                        grant.lease_until_ms = now_ms + 6_000;
+                    }
+                    1..8 => grant.lease_until_ms = now_ms + 6_000,
+                    8..16 => {
+                        host.order.grant = (index == owner).then(|| grant.clone());
+                        host.take_turn(now_ms);
+                    }
+                    16..19 if host.server.is_some() => {
+                        host.server = None;
+                        host.keeper
+                            .on_ended(now_ms, random.bool().then_some(Blame::Host));
+                    }
+                    _ => host.take_turn(now_ms),
+                }
+                let serving: Vec<_> = hosts.iter().filter_map(|it| it.serving(now_ms)).collect();
+                if let [epoch, ref others @ ..] = serving[..] {
+                    assert!(
+                        others.is_empty() && epoch >= latest,
+                        "seed {seed}, step {step}"
+                    );
+                    take_overs += usize::from(epoch > latest);
+                    latest = epoch;
+                }
+            }
+        }
+        assert!(take_overs > 100, "{take_overs}");
+    }
 }

@@ -9,6 +9,8 @@
 mod link;
 mod messages;
 mod table;
+#[cfg(test)]
+mod tests;
 
 pub(super) use self::link::start;
 pub use self::messages::{Connection, Grant, Mount, Order, Report, Sender};

@@ -1,8 +1,12 @@
 //! Shares in the real metadata. The fixture also restores a raft snapshot after every command.
 
+mod blank;
+
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
+use serde_json::{Value, json};
+use uuid::Uuid;
 
 use crate::command::{LeaseVerdict, PlannedMirror};
 use crate::state::api_tokens::ApiTokenCommand;
@@ -208,9 +212,8 @@ fn shares_need_level_6() {
     }
 }
 
-#[test]
-fn provisioner_shares_only_a_blank_volume_or_the_clone_of_a_share() {
-    let fixture = &mut fixture();
+/// Creates a provisioner's token. The result wraps a command as that token's.
+fn provisioner(fixture: &mut Fixture) -> impl Fn(Command) -> Command + use<> {
     let hash = "a".repeat(64);
     let spec = ApiTokenSpec {
         name: "ci".into(),
@@ -228,12 +231,18 @@ fn provisioner_shares_only_a_blank_volume_or_the_clone_of_a_share() {
         request,
         unix_ms: 1,
     }));
-    let provision = |command: Command| {
+    move |command: Command| {
         Command::ApiTokens(ApiTokenCommand::Provision {
             hash: hash.clone(),
             command: Box::new(command),
         })
-    };
+    }
+}
+
+#[test]
+fn provisioner_shares_only_a_blank_volume_or_the_clone_of_a_share() {
+    let fixture = &mut fixture();
+    let provision = provisioner(fixture);
     let (_, command) = creation(fixture, with_address);
     refuses(fixture, provision(command), "set a floating address");
 
@@ -303,4 +312,65 @@ fn raft_snapshot_keeps_every_setting() {
     fixture.ok(step(fixture, volume, ShareStep::Prepared { checked_ip }));
     let restored = Metadata::decode(&fixture.bench.machine.encode()).unwrap();
     assert_eq!(restored.volumes()[&volume].share(), Some(&expected));
+}
+
+#[test]
+fn neither_a_provisioner_nor_the_trash_uses_up_the_ports() {
+    let fixture = &mut fixture();
+    let provision = provisioner(fixture);
+    let (own, command) = creation(fixture, |_| {});
+    fixture.ok(provision(command));
+    fixture.create_replicas();
+    fixture.take(own, "a");
+    // Other shares leave eight ports, of which the token may have seven.
+    let mut other = fixture.info(own).clone();
+    other.mirrors.clear();
+    other.snapshots = Default::default();
+    for port in SHARE_PORTS.skip(8) {
+        other.id = VolumeId(Uuid::from_u128(port.into()));
+        other.name = format!("other-{port}");
+        other.options.share.as_mut().unwrap().port = port;
+        fixture.bench.machine.volumes.insert(other.clone());
+    }
+    for _ in 1..7 {
+        let (_, command) = creation(fixture, |_| {});
+        fixture.bench.ok(provision(command));
+    }
+    for (_, command) in [
+        creation(fixture, |_| {}),
+        cloning(fixture, own, sharing(true)),
+    ] {
+        refuses(fixture, provision(command), "NFS shares, which is 7");
+    }
+    let (plain, command) = creation(fixture, |spec| spec.options.share = None);
+    fixture.bench.ok(provision(command));
+
+    let mut trash = vec![own, plain];
+    fixture.bench.machine.retain_crowding(&mut trash);
+    assert_eq!(trash, [own]);
+}
+
+#[test]
+fn commands_and_state_of_level_6_keep_their_stored_form() {
+    let text = include_str!("../../../../../../tests/fixtures/raft-level-6-shares.json");
+    let fixture = &mut fixture();
+    let (volume, ..) = plan(fixture);
+    for entry in serde_json::from_str::<Vec<Value>>(text).unwrap() {
+        let command: Command =
+            proto_cluster::json::from_stored(entry["command"].to_string().as_bytes()).unwrap();
+        if matches!(command, Command::Partners(_)) {
+            fixture.open(volume);
+        }
+        fixture.ok(command.clone());
+        match command {
+            Command::CreateVolume { .. } => fixture.create_replicas(),
+            Command::Partners(_) => fixture.close(volume),
+            _ => {}
+        }
+        let share = fixture.info(volume).share();
+        assert_eq!(
+            json!({"level": command.needed_level(), "command": command, "share": share}),
+            entry
+        );
+    }
 }
