@@ -19,7 +19,7 @@ const CREATE: &str = "create-share media --size 64MiB --replicas 1 --floating-ip
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// An agent ends after ten minutes.
 const MAX_REPORTS: u32 = 6_000;
-const FAULT: &str = "nfsdcld is not installed";
+pub const FAULT: &str = "nfsdcld is not installed";
 const SERVED: ServedShare = ServedShare {
     clients: 2,
     size_bytes: 50 << 20,
@@ -27,14 +27,14 @@ const SERVED: ServedShare = ServedShare {
 };
 
 /// The agent of a gateway with at most one share. Dropping it closes its socket.
-struct Agent {
+pub struct Agent {
     orders: watch::Receiver<Vec<Order>>,
     report: watch::Sender<Report>,
     _tasks: JoinSet<()>,
 }
 
 impl Agent {
-    async fn start(cluster: &TestCluster, gateway: &str) -> Self {
+    pub async fn start(cluster: &TestCluster, gateway: &str) -> Self {
         let dir = cluster.home(gateway).join("gateway.state");
         let (mut connection, mut sender) = Connection::open(&dir).await.unwrap();
         let (received, orders) = watch::channel(Vec::<Order>::new());
@@ -81,7 +81,7 @@ impl Agent {
     }
 
     /// Announces a mount, and returns its login once the gateway admits it.
-    fn announce(&self, name: &str, key: Option<ChapSecret>) -> Options {
+    pub fn announce(&self, name: &str, key: Option<ChapSecret>) -> Options {
         let order = self.wait_grant();
         let host_nqn = format!("{SHARE_HOST_PREFIX}{name}");
         let mount = Mount {
@@ -113,7 +113,7 @@ impl Agent {
     }
 
     /// Has raft record any missing step, and then reports the share as served.
-    fn serve(&self) {
+    pub fn serve(&self) {
         let step = self.wait_grant().missing_step();
         self.edit_mount(|mount| mount.step = step);
         self.wait_order("the recorded step", |order| order.missing_step().is_none());
@@ -123,7 +123,7 @@ impl Agent {
         });
     }
 
-    fn become_unready(&self) {
+    pub fn become_unready(&self) {
         self.report.send_replace(Report {
             host_fault: Some(Reason::new(ReasonCode::ShareHostUnready, FAULT)),
             ..Report::default()
@@ -171,7 +171,7 @@ async fn run_during<T>(cluster: &TestCluster, line: &str, meanwhile: impl Future
     value
 }
 
-fn listed(cluster: &TestCluster) -> Value {
+pub fn listed(cluster: &TestCluster) -> Value {
     run_json(cluster, "list-shares")["shares"][0].clone()
 }
 
@@ -285,6 +285,8 @@ async fn share_is_created_and_served_only_on_a_ready_host() {
     first.report.send_replace(Report::default());
     run_during(&cluster, CREATE, async {
         first.announce("first", None);
+        first
+            .edit_mount(|mount| mount.clients = vec![[192, 0, 2, 7].into(), [192, 0, 2, 8].into()]);
         wait_state(&cluster, "starting");
         first.serve();
     })
@@ -298,6 +300,10 @@ async fn share_is_created_and_served_only_on_a_ready_host() {
     assert_eq!(share["state"], "served");
     assert_eq!(share["allow"], json!(["192.0.2.0/24"]));
     assert_eq!(share["clients"], SERVED.clients);
+    says(
+        &refusal("delete-volume media --yes", 1),
+        &["in use by NFS client 192.0.2.7, NFS client 192.0.2.8"],
+    );
 
     first.become_unready();
     says(&wait_state(&cluster, "not-served").to_string(), &[FAULT]);

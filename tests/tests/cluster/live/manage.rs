@@ -94,7 +94,7 @@ impl Page {
     }
 
     /// Waits for the open form's error, and closes the form.
-    fn is_refused(&self, cause: &str) {
+    pub fn is_refused(&self, cause: &str) {
         self.shows("dialog [role=alert]", cause);
         self.browser.type_into("dialog input", ESCAPE);
         self.wait_closed();
@@ -105,12 +105,12 @@ impl Page {
         self.wait_closed();
     }
 
-    fn assert_no_buttons(&self) {
+    pub fn assert_no_buttons(&self) {
         assert_eq!(self.browser.evaluate("text('main button')"), Ok(json!("")));
     }
 }
 
-fn button(label: &str) -> String {
+pub fn button(label: &str) -> String {
     format!("main button[aria-label='{label}']")
 }
 

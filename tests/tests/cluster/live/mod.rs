@@ -4,6 +4,7 @@ mod backups;
 pub mod browser;
 pub mod dashboard;
 mod manage;
+mod shares;
 mod terminal;
 
 use std::io::{BufRead, BufReader};
