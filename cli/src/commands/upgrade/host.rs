@@ -12,18 +12,23 @@ const SWAPPED: &str = "/var/cache/md99-upgrade.swapped";
 /// Prints the lines that [`super::plan::Probe`] reads. The kernel appends "(deleted)" to the path
 /// of a replaced program.
 const PROBE: &str = r#"for unit; do
-    systemctl show -p ExecStart --value "$unit" | grep -q '=/usr/bin/cluster ' || continue
+    start=$(systemctl show -p ExecStart --value "$unit") || continue
+    case $start in *'=/usr/bin/md99 '* | *'=/usr/bin/cluster '*) ;; *) continue ;; esac
+    printf '%s\n' "command $unit $start"
     pid=$(systemctl show -p MainPID --value "$unit")
-    if [ "$pid" = 0 ]; then echo "$unit stopped"
-    elif [ "$(readlink "/proc/$pid/exe")" = /usr/bin/cluster ]; then echo "$unit current"
-    else echo "$unit old"
-    fi
+    if [ "$pid" = 0 ]; then echo "$unit stopped"; continue; fi
+    case $(readlink "/proc/$pid/exe") in
+        /usr/bin/md99 | /usr/bin/cluster) echo "$unit current" ;;
+        *) echo "$unit old" ;;
+    esac
 done"#;
 
 impl Shell {
     /// Keeps other runs away from the host until this process ends. Two runs could each find a
     /// different node safe to stop.
     pub(super) async fn lock_host(&self, host: &Host) -> Outcome {
+        // A lock's connection stays open, so ssh's warning about a new host key would not be read.
+        self.run(&host.address, "true").await?;
         // One machine may appear under two addresses, so the lock is named after a unit.
         self.lock(&host.address, "upgrade", &unit_name(&host.daemons[0]))
             .await

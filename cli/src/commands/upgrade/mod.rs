@@ -1,11 +1,13 @@
 //! `cluster upgrade`: installs a package and restarts the daemons, one at a time, through ssh.
 //!
-//! `plan` and `safety` decide, `host` holds the scripts, and `rollout` carries out the steps. Every
-//! run derives its plan from the hosts and the cluster, so a run may end at any point.
+//! `plan` and `safety` decide, `preflight` tries the package first, and `rollout` carries out the
+//! steps. `host` and `package` hold the scripts, which `shell` runs. Every run derives its plan from
+//! the hosts and the cluster, so a run may end at any point.
 
 mod host;
 pub(crate) mod package;
 mod plan;
+mod preflight;
 mod rollout;
 mod safety;
 pub(crate) mod shell;
@@ -20,7 +22,7 @@ use clap::{Args, value_parser};
 use proto_cluster::cluster::ClusterStatus;
 use serde_json::json;
 
-use self::package::{Format, Package, Release};
+use self::package::{Format, Package, Release, fitting, or_next};
 use self::plan::{HELM_ADVICE, Host, Probe, Step};
 use self::rollout::Rollout;
 use self::shell::{HostKeys, Shell};
@@ -35,8 +37,11 @@ use crate::{gateway, render, status, versions};
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeArgs {
     /// The .deb or .rpm files of one version; each host gets the one that fits it
-    #[arg(required = true, value_name = "PACKAGE")]
+    #[arg(required_unless_present = "apt", value_name = "PACKAGE")]
     packages: Vec<PathBuf>,
+    /// Instead of files, install the version that the hosts' apt repository offers
+    #[arg(long, conflicts_with = "packages")]
+    apt: bool,
     /// The login on every host; a user other than root needs sudo without a password
     #[arg(long, value_name = "USER", value_parser = parse_word)]
     ssh: String,
@@ -90,9 +95,17 @@ pub(crate) async fn run(config: Option<&Path>, args: UpgradeArgs) -> Outcome {
             .map_err(|failure| unreachable_host(failure, host, &args.ssh))?;
         host.probe = Probe(report);
     }
-    let packages = describe(&shell, &hosts, &args.packages).await?;
+    let packages = if args.apt {
+        describe_candidates(&shell, &hosts).await?
+    } else {
+        describe(&shell, &hosts, &args.packages).await?
+    };
     plan::check_release(&packages, status.view.feature_level)?;
     let status = current_status(&cluster).await?;
+    for host in &mut hosts {
+        host.check_units(&status)?;
+        try_package(&shell, host, &packages).await?;
+    }
     let leader = status
         .leader
         .map(|id| status::name(&status.view, id))
@@ -102,6 +115,7 @@ pub(crate) async fn run(config: Option<&Path>, args: UpgradeArgs) -> Outcome {
     for host in &hosts {
         plans.push((host, host.steps(&packages, &status)?));
     }
+    preflight::judge(&plans)?;
     // There is a host, and a package fits it.
     let release = packages[0].release;
     show(&plans, &status);
@@ -241,6 +255,43 @@ async fn describe(shell: &Shell, hosts: &[Host], paths: &[PathBuf]) -> Outcome<V
     Ok(packages)
 }
 
+/// Describes the packages that apt offers to the hosts, one for each architecture.
+async fn describe_candidates(shell: &Shell, hosts: &[Host]) -> Outcome<Vec<Package>> {
+    let mut packages = Vec::new();
+    for Host { address, probe, .. } in hosts {
+        if probe.format() != Some(Format::Deb) {
+            return Err(Failure::new(format!("{address} does not use apt"))
+                .next("give package files instead of --apt"));
+        }
+        let offered = shell.describe_candidate(address).await?;
+        match fitting(&packages, address, &probe.0) {
+            Ok(known) if known.source == offered.source => {}
+            Ok(known) => {
+                return Err(Failure::new(format!(
+                    "apt offers {address} another package ({}) than the hosts before it ({})",
+                    offered.version, known.version
+                ))
+                .next("compare `apt-cache policy md99` on the hosts"));
+            }
+            Err(_) => packages.push(offered),
+        }
+    }
+    Ok(packages)
+}
+
+/// Adds to the host's probe what its package finds there.
+async fn try_package(shell: &Shell, host: &mut Host, packages: &[Package]) -> Outcome {
+    let package = fitting(packages, &host.address, &host.probe.0)?;
+    let report = shell.preflight(host, package).await.map_err(|failure| {
+        or_next(
+            failure.while_doing(&format!("trying {}", package.source)),
+            "nothing was changed; remove that cause, and repeat this command",
+        )
+    })?;
+    host.probe.0 += &report;
+    preflight::check_program(&report, package)
+}
+
 fn show(plans: &[(&Host, Vec<Step<'_>>)], status: &ClusterStatus) {
     let mut hosts = Vec::new();
     let mut warnings: Vec<String> = Vec::new();
@@ -254,6 +305,11 @@ fn show(plans: &[(&Host, Vec<Step<'_>>)], status: &ClusterStatus) {
         render::line(format!("{}: {text}", host.address));
         hosts.push(json!({ "host": host.address, "steps": words }));
         for step in steps {
+            if let Some(daemon) = step.started()
+                && preflight::check_arguments(host, daemon).is_none()
+            {
+                warnings.push(format!("the configuration of {} is not checked, because its unit's command has a variable or no --config with a full path", daemon.name));
+            }
             if let Step::Restart(daemon) = step {
                 warnings.extend(safety::warnings(status, daemon));
             }

@@ -1,8 +1,10 @@
 //! Describes md99's packages, and installs them on other hosts.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::shell::Shell;
+use super::shell::{Shell, WORK};
+use crate::drill::backend::ssh::quote;
 use crate::failure::{Failure, Outcome};
 
 /// Prints `system FORMAT ARCHITECTURE`, and `installed VERSION` if the host has the package.
@@ -19,17 +21,31 @@ dpkg-deb -W --showformat='package ${Package} ${Version} ${Architecture}\n' "$fil
 const DESCRIBE_RPM: &str = r#"rpm -K --nosignature "$file" >&2
 rpm -qp --nosignature --qf 'package %{NAME} %{VERSION}-%{RELEASE} %{ARCH}\n' "$file""#;
 
+/// After a failure, apt would go on with its old lists, and the hosts would look up to date.
+const UPDATE_APT: &str = "when_free apt-get -qq -o APT::Update::Error-Mode=any update";
+/// Stores apt's candidate as `$file`, with its checksum in `$sum`. apt verifies the signature.
+const DOWNLOAD: &str = r#"(cd "$work" && apt-get -qq -o APT::Sandbox::User=root download md99 >&2)
+file=$(echo "$work"/md99_*.deb)
+sum=$(sha256sum <"$file")
+sum=${sum%% *}"#;
+/// Follows [`DOWNLOAD`], so that every host gets the file that was checked.
+const SAME_DOWNLOAD: &str = r#"[ "$sum" = "$expected" ] ||
+    { echo "apt now offers another package, ${file##*/}" >&2; exit 1; }"#;
+
 /// dpkg replaces the program before it looks at dependencies, so they are checked first. apt
-/// refuses to look at a half-installed package. Installing also drops a hold, which is therefore
-/// set again.
-const INSTALL_DEB: &str = r#"state=$(dpkg-query -W -f='${Status}' md99 2>/dev/null) || true
+/// refuses to look at a half-installed package.
+const INSTALLABLE_DEB: &str = r#"state=$(dpkg-query -W -f='${Status}' md99 2>/dev/null) || true
 if [ "${state##* }" != half-installed ]; then
     needs=$(apt-get --simulate --no-install-recommends satisfy "$(dpkg-deb -f "$file" Depends)" 2>&1) ||
         { echo "$needs" >&2; exit 1; }
     needs=$(echo "$needs" | sed -n 's/^Inst \([^ ]*\).*/\1/p' | xargs)
     [ -z "$needs" ] || { echo "the package first needs: apt-get install $needs" >&2; exit 1; }
 fi
-when_free dpkg --force-confold -i "$file"
+said=$(dpkg --dry-run -i "$file" 2>&1) || { echo "$said" >&2; exit 1; }"#;
+const INSTALLABLE_RPM: &str = r#"rpm -U --test --oldpackage --replacepkgs "$file" >&2"#;
+
+/// Follows [`INSTALLABLE_DEB`]. Installing drops a hold, which is therefore set again.
+const INSTALL_DEB: &str = r#"when_free dpkg --force-confold -i "$file"
 [ "${state%% *}" != hold ] || when_free apt-mark hold md99"#;
 const INSTALL_RPM: &str = r#"when_free rpm -U --oldpackage --replacepkgs "$file""#;
 
@@ -77,6 +93,14 @@ impl Format {
         Self::named(value(report, "system")?.split_once(' ')?.0)
     }
 
+    /// A script that fails if `$file` lacks a dependency or has a conflict.
+    pub(super) fn installable(self) -> &'static str {
+        match self {
+            Self::Deb => INSTALLABLE_DEB,
+            Self::Rpm => INSTALLABLE_RPM,
+        }
+    }
+
     fn named(word: &str) -> Option<Self> {
         match word {
             "deb" => Some(Self::Deb),
@@ -86,8 +110,25 @@ impl Format {
     }
 }
 
+#[derive(PartialEq)]
+pub(crate) enum Source {
+    /// A file on the operator's machine.
+    File(PathBuf),
+    /// Each host downloads the package from its own apt sources.
+    Apt { version: String, sha256: String },
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Apt { version, .. } => write!(f, "md99 {version} from apt"),
+        }
+    }
+}
+
 pub(crate) struct Package {
-    pub(crate) path: PathBuf,
+    pub(crate) source: Source,
     pub(crate) format: Format,
     /// With the package's revision.
     pub(crate) version: String,
@@ -108,7 +149,7 @@ impl Package {
             let version = version.to_owned();
             let architecture = architecture.to_owned();
             return Ok(Self {
-                path: path.to_owned(),
+                source: Source::File(path.to_owned()),
                 format,
                 version,
                 release,
@@ -165,6 +206,26 @@ impl Shell {
         Package::parse(path, format, &description)
     }
 
+    /// Updates the host's package lists, and describes the package that apt would install.
+    pub(super) async fn describe_candidate(&self, address: &str) -> Outcome<Package> {
+        let when_free = self.when_free();
+        let script = format!(
+            "{WORK}\n{when_free}\n{UPDATE_APT}\n{DOWNLOAD}\n{DESCRIBE_DEB}\necho \"sha256 $sum\""
+        );
+        let description = self.run(address, &script).await.map_err(|failure| {
+            or_next(
+                failure.while_doing("downloading md99 with apt"),
+                "`apt-get update` and `apt-get download md99` must work there; or give a package file instead of --apt",
+            )
+        })?;
+        let mut package = Package::parse(Path::new("apt's download"), Format::Deb, &description)?;
+        let mut sha256 = value(&description, "sha256").unwrap_or_default().to_owned();
+        sha256.retain(|digit| digit.is_ascii_hexdigit());
+        let version = package.version.clone();
+        package.source = Source::Apt { version, sha256 };
+        Ok(package)
+    }
+
     /// Bypasses apt and dnf, because their hooks may restart every daemon at once. It refuses a
     /// package whose dependencies are missing.
     pub(crate) async fn install(&self, address: &str, package: &Package) -> Outcome {
@@ -172,7 +233,11 @@ impl Shell {
             Format::Deb => INSTALL_DEB,
             Format::Rpm => INSTALL_RPM,
         };
-        let script = format!("{}\n{install}", self.when_free());
+        let script = format!(
+            "{}\n{}\n{install}",
+            self.when_free(),
+            package.format.installable()
+        );
         self.run_with_package(address, &script, package)
             .await
             .map(drop)
@@ -185,7 +250,15 @@ impl Shell {
         script: &str,
         package: &Package,
     ) -> Outcome<String> {
-        self.run_with_file(address, script, &package.path).await
+        match &package.source {
+            Source::File(path) => self.run_with_file(address, script, path).await,
+            Source::Apt { sha256, .. } => {
+                let expected = quote(sha256);
+                let script =
+                    format!("expected={expected}\n{WORK}\n{DOWNLOAD}\n{SAME_DOWNLOAD}\n{script}");
+                self.run(address, &script).await
+            }
+        }
     }
 
     /// Defines the shell function `when_free COMMAND...`, which waits for the package tools' lock.

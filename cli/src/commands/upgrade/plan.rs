@@ -55,8 +55,8 @@ pub(super) fn check_release(packages: &[Package], level: FeatureLevel) -> Outcom
 }
 
 /// A host's own report. Its lines are `system FORMAT ARCHITECTURE`, `installed VERSION`,
-/// `swapped VOLUME-ID`, and `UNIT stopped|old|current` for each unit that runs the packaged
-/// program.
+/// `swapped VOLUME-ID`, and both `command UNIT EXEC-START` and `UNIT stopped|old|current` for each
+/// unit that runs the packaged program. The lines of [`super::preflight`] follow.
 #[derive(Default)]
 pub(super) struct Probe(pub(super) String);
 
@@ -96,9 +96,17 @@ pub(super) enum Step<'a> {
 }
 
 impl Step<'_> {
+    /// The daemon that this step starts with the package's program.
+    pub(super) fn started(&self) -> Option<&Daemon> {
+        match *self {
+            Self::Start(daemon) | Self::Restart(daemon) => Some(daemon),
+            _ => None,
+        }
+    }
+
     pub(super) fn words(&self) -> String {
         match self {
-            Self::Install(package) => format!("install {}", package.path.display()),
+            Self::Install(package) => format!("install {}", package.source),
             Self::Start(daemon) => format!("start {} {}", daemon.kind.word(), daemon.name),
             Self::Restart(daemon) => format!("restart {} {}", daemon.kind.word(), daemon.name),
             Self::RestoreRoles(gateway) => format!("restore the roles of {}", gateway.name),
@@ -149,12 +157,8 @@ impl Host {
         1 + u8::from(self.daemons.iter().any(|daemon| daemon.name == leader))
     }
 
-    /// What is left to do on this host. It is empty if the host is done.
-    pub(super) fn steps<'a>(
-        &'a self,
-        packages: &'a [Package],
-        status: &ClusterStatus,
-    ) -> Outcome<Vec<Step<'a>>> {
+    /// Refuses daemons that a restart of their units would not upgrade.
+    pub(super) fn check_units(&self, status: &ClusterStatus) -> Outcome {
         for daemon in &self.daemons {
             let unit = unit_name(daemon);
             if let Some(twin) = self
@@ -175,7 +179,7 @@ impl Host {
                 || self.probe.is_stopped(daemon) && is_up(status, daemon)
             {
                 let cause = format!(
-                    "{} does not run from /usr/bin/cluster as {unit} on {}",
+                    "{} does not run from the package as {unit} on {}",
                     daemon.name, self.address
                 );
                 return Err(Failure::new(cause).next(format!(
@@ -184,8 +188,19 @@ impl Host {
                 )));
             }
         }
+        Ok(())
+    }
+
+    /// What is left to do on this host. It is empty if the host is done.
+    pub(super) fn steps<'a>(
+        &'a self,
+        packages: &'a [Package],
+        status: &ClusterStatus,
+    ) -> Outcome<Vec<Step<'a>>> {
         let package = fitting(packages, &self.address, &self.probe.0)?;
-        let installs = value(&self.probe.0, "installed") != Some(package.version.as_str());
+        // A package that was built again has the same version.
+        let installs = value(&self.probe.0, "installed") != Some(package.version.as_str())
+            || value(&self.probe.0, "files") != Some("same");
         let is_old = |unit: &str| match value(&self.probe.0, unit) {
             Some("old") => true,
             Some("current") => installs,

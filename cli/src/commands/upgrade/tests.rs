@@ -44,7 +44,10 @@ fn steps(status: &ClusterStatus, probe: &[&str]) -> String {
     ])
     .remove(0);
     host.probe = Probe(probe.join("\n"));
-    match host.steps(&packages, status) {
+    match host
+        .check_units(status)
+        .and_then(|()| host.steps(&packages, status))
+    {
         Ok(steps) => steps.iter().map(Step::words).collect::<Vec<_>>().join(", "),
         Err(failure) => failure.cause().to_owned(),
     }
@@ -62,7 +65,7 @@ fn with_partner() -> ClusterStatus {
 
 const NODE: &str = "md99-node.service current";
 const GATEWAY: &str = "md99-gateway.service current";
-const INSTALLED: &str = "system deb amd64\ninstalled 0.5.0-1";
+const INSTALLED: &str = "system deb amd64\ninstalled 0.5.0-1\nfiles same";
 
 #[test]
 fn each_host_gets_the_package_that_fits() {
@@ -115,6 +118,70 @@ fn a_repeated_run_does_only_what_is_left() {
 }
 
 #[test]
+fn the_same_version_is_installed_again_unless_its_files_are_the_same() {
+    for files in ["files differ", ""] {
+        let probe = [
+            "system deb amd64",
+            "installed 0.5.0-1",
+            files,
+            NODE,
+            GATEWAY,
+        ];
+        assert_eq!(
+            steps(&example::status(), &probe),
+            "install x.deb, restart node node-1, restart gateway gateway-1"
+        );
+    }
+}
+
+#[test]
+fn the_configuration_is_checked_with_the_options_of_its_unit() {
+    let mut host = plan::hosts(&[daemon(Kind::Node, "node-1")]).remove(0);
+    for (options, expected) in [
+        ("--config /n.toml", Some("/n.toml --kind node")),
+        (
+            "--config=/a b;c --insecure",
+            Some("'/a b;c' --kind node --insecure"),
+        ),
+        ("--config /n.toml $OPTIONS", None),
+        ("--config n.toml", None),
+        ("--insecure", None),
+    ] {
+        host.probe = Probe(format!(
+            "command md99-node.service {{ path=/usr/bin/md99 ; argv[]=/usr/bin/cluster node {options} ; pid=0 }}"
+        ));
+        let arguments = preflight::check_arguments(&host, &host.daemons[0]);
+        assert_eq!(arguments.as_deref(), expected, "{options}");
+    }
+}
+
+#[test]
+fn a_refused_configuration_matters_only_for_a_daemon_that_is_to_start() {
+    let mut host = plan::hosts(&[daemon(Kind::Node, "node-1")]).remove(0);
+    host.probe = Probe("refused md99-node.service n.toml:1: unknown key".into());
+    assert!(preflight::judge(&[(&host, Vec::new())]).is_ok());
+    for step in [
+        Step::Start(&host.daemons[0]),
+        Step::Restart(&host.daemons[0]),
+    ] {
+        let refusal = preflight::judge(&[(&host, vec![step])]).unwrap_err();
+        assert!(
+            refusal
+                .cause()
+                .ends_with("node-1 on a (n.toml:1: unknown key)")
+        );
+    }
+}
+
+#[test]
+fn the_program_must_have_the_version_of_its_package() {
+    let new = package("x.deb", "0.6.0-1 amd64");
+    assert!(preflight::check_program("program cluster 0.6.0 (build 0a1b)", &new).is_ok());
+    assert!(preflight::check_program("program cluster 0.5.0", &new).is_err());
+    assert!(preflight::check_program("", &new).is_err());
+}
+
+#[test]
 fn a_daemon_that_runs_outside_its_unit_is_refused() {
     for node in ["", "md99-node.service stopped"] {
         assert!(
@@ -127,7 +194,7 @@ fn a_daemon_that_runs_outside_its_unit_is_refused() {
 #[test]
 fn two_daemons_cannot_share_a_unit() {
     let host = plan::hosts(&[daemon(Kind::Node, "node-1"), daemon(Kind::Node, "node-2")]).remove(0);
-    let refusal = host.steps(&[], &example::status()).err().unwrap();
+    let refusal = host.check_units(&example::status()).unwrap_err();
     assert_eq!(
         refusal.cause(),
         "node-1 and node-2 cannot both be md99-node.service on a"

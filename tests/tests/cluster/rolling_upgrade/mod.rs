@@ -32,14 +32,14 @@ fn an_upgrade_that_fails_halfway_is_completed_by_the_next_run() {
     }
     let package = mock.join("md99.deb");
     let version = stdout(&output(program(&["--version"])));
-    fs::write(
-        &package,
-        format!("{}-1", version.split_whitespace().nth(1).unwrap()),
-    )
-    .unwrap();
+    let release = version.split(' ').nth(1).unwrap();
+    fs::write(&package, format!("{release}-1")).unwrap();
     fs::write(mock.join("installed"), "0.4.0-1").unwrap();
     let upgrade = |args: &[&str]| {
-        let mut command = cluster.command(&["upgrade", "--ssh", "root", package.to_str().unwrap()]);
+        let mut command = cluster.command(&["upgrade", "--ssh", "root"]);
+        if !args.contains(&"--apt") {
+            command.arg(&package);
+        }
         command.args(args).env(
             "PATH",
             format!("{}:{}", mock.display(), std::env::var("PATH").unwrap()),
@@ -90,6 +90,18 @@ fn an_upgrade_that_fails_halfway_is_completed_by_the_next_run() {
     fs::write(mock.join("needs"), "Inst libnew1 (1.0)\n").unwrap();
     says(&fails(skipping("--yes"), 1), &["apt-get install libnew1"]);
     fs::remove_file(mock.join("needs")).unwrap();
+    let config = cluster.dir().join("gateway-1/gateway.toml");
+    let valid = fs::read_to_string(&config).unwrap();
+    fs::write(&config, format!("metric_listen = 1\n{valid}")).unwrap();
+    says(
+        &fails(skipping("--yes"), 1),
+        &[
+            "nothing was changed",
+            "gateway-1 on server",
+            "metric_listen",
+        ],
+    );
+    fs::write(&config, valid).unwrap();
     assert!(!mock.join("calls").exists());
 
     fs::write(mock.join("busy"), "").unwrap();
@@ -105,9 +117,26 @@ fn an_upgrade_that_fails_halfway_is_completed_by_the_next_run() {
     says(&succeeds("--yes"), &["finish-upgrade"]);
     assert_eq!(cluster.volume("tank")["export"], "gateway-1");
     says(&succeeds("--yes"), &["server: up to date"]);
+    says(&succeeds("--apt"), &["server: up to date"]);
+    fs::write(&package, format!("{release}-1\nrebuilt")).unwrap();
+    says(&succeeds("--dry-run"), &["md99.deb, restart node node-1"]);
+    says(
+        &stdout(&output(skipping("--apt"))),
+        &["from apt, restart node node-1"],
+    );
     assert_eq!(
         fs::read_to_string(mock.join("calls")).unwrap(),
         "install\nmd99-node.service\nmd99-gateway.service\n"
     );
     assert_eq!(fs::read_dir(mock.join("cache")).unwrap().count(), 0);
+
+    wait_until("status to show the build of --version", || {
+        let shown = stdout(&output(cluster.command(&["status"])));
+        let own = version.replace("cluster ", "md99 ");
+        if shown.contains(&own) {
+            Ok(())
+        } else {
+            Err(shown)
+        }
+    });
 }
