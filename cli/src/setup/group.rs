@@ -13,8 +13,9 @@ use crate::render;
 /// The name of a new volume group, followed by a number if the name is taken.
 const NAME: &str = "md99";
 /// Makes a report see the disks that LVM's devices file omits, as the node does. `vgcreate` and
-/// `vgextend` run without it, so that they add their disks to that file.
-const ALL_DEVICES: &str = "devices/use_devicesfile=0";
+/// `vgextend` run without it, so that they add their disks to that file. Ubuntu 22.04's LVM
+/// lacks the setting, and must not check it.
+const ALL_DEVICES: &str = "config/checks=0 devices/use_devicesfile=0";
 
 fn tool(name: &str, package: Package) -> Outcome<Tool> {
     Tool::find(name).ok_or_else(|| {
