@@ -24,7 +24,15 @@ jobs:
       image: rust:1.95-bookworm
       # The tests create network namespaces, mounts and loop devices, and leave orphans for init to reap.
       options: --privileged --init --volume /dev:/dev
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/local/.ghcup:/unused/ghcup
+        - /usr/share/dotnet:/unused/dotnet
     steps:
+      # A runner promises only 14 GB. The build needs none of these SDKs of its image.
+      - name: Free disk space
+        if: runner.environment == 'github-hosted'
+        run: find /unused -mindepth 2 -delete && df -h .
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
@@ -40,8 +48,16 @@ jobs:
     needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    container: rust:1.95-bookworm
+    container:
+      image: rust:1.95-bookworm
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/local/.ghcup:/unused/ghcup
+        - /usr/share/dotnet:/unused/dotnet
     steps:
+      - name: Free disk space
+        if: runner.environment == 'github-hosted'
+        run: find /unused -mindepth 2 -delete && df -h .
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
