@@ -42,6 +42,7 @@ pub(crate) const GROUPS: &[Group] = &[
     Group {
         title: "Set up and upgrade a cluster",
         commands: &[
+            "bootstrap",
             "init",
             "join",
             "set-cluster",

@@ -43,6 +43,7 @@ use failure::{Failure, Outcome};
 /// md99: replicated block volumes from ordinary servers, over iSCSI or NVMe/TCP.
 #[derive(Debug, Parser)]
 #[command(name = "cluster", version, about, max_term_width = help::WIDTH, arg_required_else_help = true)]
+#[command(long_version = versions::with_build())]
 struct Cli {
     /// Cluster file [default: /etc/md99/cluster.toml]; for `node` and `gateway`, the daemon's own
     /// configuration
@@ -97,6 +98,8 @@ enum Command {
         /// The manager's --ready-file
         file: PathBuf,
     },
+    /// Install md99 on hosts through ssh, prepare their disks, and form or extend a cluster
+    Bootstrap(Box<commands::bootstrap::BootstrapArgs>),
     /// Create a cluster with this host as its first storage node, and print the commands that join
     /// others
     Init(Box<commands::init::InitArgs>),
@@ -322,6 +325,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::KubernetesManagerProbe { file } => {
             Box::pin(setup::kubernetes::manager::probe(file))
         }
+        Command::Bootstrap(args) => Box::pin(commands::bootstrap::run(*args)),
         Command::Init(args) => Box::pin(commands::init::init(config, *args)),
         Command::Join(args) => Box::pin(commands::join::run(config, *args)),
         Command::Status(args) => Box::pin(commands::status::run(config, args)),

@@ -3,6 +3,7 @@
 
 pub mod access;
 pub(crate) mod backups;
+pub(crate) mod bootstrap;
 #[doc(hidden)]
 pub mod changes;
 pub mod check_config;

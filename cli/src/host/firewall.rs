@@ -1,4 +1,4 @@
-//! Warns if firewalld or ufw blocks the ports of this host's daemons. md99 never changes a
+//! Warns if firewalld or ufw blocks the ports of this host's daemons. Only `bootstrap` changes a
 //! firewall.
 //!
 //! It is only a warning, because another zone or a rule that this module does not understand may

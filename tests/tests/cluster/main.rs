@@ -11,6 +11,7 @@ mod appends;
 mod backups;
 mod bad_input;
 mod bench;
+mod bootstrap;
 mod classes;
 mod clients;
 mod clocks;

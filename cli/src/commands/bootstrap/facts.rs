@@ -1,0 +1,86 @@
+//! What a host has reported about itself.
+
+use cli_base::setup::network::{FIRST_PORT, GATEWAY_PORTS, NODE_PORTS};
+
+use crate::commands::upgrade::package::value;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Role {
+    Server,
+    Hyperconverged,
+    Client,
+}
+
+impl Role {
+    pub(super) fn has_node(self) -> bool {
+        self != Self::Client
+    }
+
+    pub(super) fn has_gateway(self) -> bool {
+        self != Self::Server
+    }
+
+    /// The ports that the cluster's other hosts connect to.
+    pub(super) fn ports(self) -> Vec<u16> {
+        let offsets = match self {
+            Self::Server => NODE_PORTS.to_vec(),
+            // A host that votes through its node runs no witness.
+            Self::Hyperconverged => [&NODE_PORTS[..], &GATEWAY_PORTS[2..]].concat(),
+            Self::Client => GATEWAY_PORTS.to_vec(),
+        };
+        offsets.iter().map(|offset| FIRST_PORT + offset).collect()
+    }
+}
+
+pub(super) struct Facts {
+    /// As ssh knows it.
+    pub(super) host: String,
+    /// What the command asks the host to be.
+    pub(super) role: Role,
+    /// Lines of `KEY VALUE`, from `probe` in `host.sh`, `list_disks` in `disks.sh`, and
+    /// [`SYSTEM`](crate::commands::upgrade::package::SYSTEM).
+    pub(super) report: String,
+    /// How far its clock is ahead of this machine's.
+    pub(super) clock_offset_s: i64,
+}
+
+impl Facts {
+    pub(super) fn first(&self, key: &str) -> Option<&str> {
+        value(&self.report, key)
+    }
+
+    pub(super) fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        self.report.lines().filter_map(move |line| value(line, key))
+    }
+
+    pub(super) fn says(&self, line: &str) -> bool {
+        self.report.lines().any(|said| said == line)
+    }
+
+    /// Its name in the cluster.
+    pub(super) fn name(&self) -> &str {
+        let own = self
+            .first("hostname")
+            .and_then(|name| name.split('.').next());
+        self.first("name").or(own).unwrap_or_default()
+    }
+
+    /// Whether `init` or `join` has begun to set up `daemon`, which is `node` or `gateway`.
+    pub(super) fn has_begun(&self, daemon: &str) -> bool {
+        self.says(&format!("file {daemon}.toml")) || self.says(&format!("file {daemon}.pending"))
+    }
+
+    pub(super) fn has_finished(&self, daemon: &str) -> bool {
+        self.says(&format!("file {daemon}.toml")) && !self.says(&format!("file {daemon}.pending"))
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        !self.has_begun("node") && !self.has_begun("gateway")
+    }
+
+    /// Whether it has every daemon of its role.
+    pub(super) fn is_complete(&self) -> bool {
+        (!self.role.has_node() || self.has_finished("node"))
+            && (!self.role.has_gateway() || self.has_finished("gateway"))
+    }
+}
