@@ -2,7 +2,7 @@
 # The long tests of tests/run, and the record of their results.
 
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
-LONG_TESTS=(release deployment upgrade arm64 rolling-upgrade released-examples api aws lvm disks healing snapshots multipath
+LONG_TESTS=(release bootstrap deployment upgrade arm64 rolling-upgrade released-examples api aws lvm disks healing snapshots multipath
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
     shares kubernetes-members network chaos soak simulation backup-seeds browse model hostile shipped-binary)
 # The releases from which a rolling upgrade must work.
@@ -79,6 +79,7 @@ long_test() {
             can_boot_debian "$1" release-files lintian ansible-playbook python3 && step "$1" tests/vm/deployment
             ;;
         upgrade)
+            provide gpg:gpg gpg-agent:gpg-agent zstd:zstd
             provide_cargo_deb
             can_boot_debian "$1" release-files git history dpkg-shlibdeps cargo-deb && step "$1" tests/vm/upgrade
             ;;
@@ -103,9 +104,9 @@ long_test() {
         healing | snapshots | multipath | second-gateway | remote-backup | read-scaling)
             can_boot_debian "$1" jq && step "$1" with_program "tests/vm/$1"
             ;;
-        shutdown)
+        bootstrap | shutdown)
             provide zstd:zstd
-            can_boot_debian "$1" zstd && step "$1" with_program tests/vm/shutdown
+            can_boot_debian "$1" zstd && step "$1" with_program "tests/vm/$1"
             ;;
         recovery)
             provide_s3_servers
