@@ -74,7 +74,8 @@ fn readme_commands_work() {
 fn getting_started_works_up_to_the_first_volume() {
     let Some(hosts) = Hosts::boot(3) else { return };
     let mut printed = String::new();
-    for (mark, block) in marked_blocks("docs/getting-started.md") {
+    let pages = ["docs/init-and-join.md", "docs/getting-started.md"];
+    for (mark, block) in pages.into_iter().flat_map(marked_blocks) {
         let names: &[&str] = match mark.as_str() {
             // These hosts have the program already, and no disks.
             "on: all" | "on: servers" => &[],
