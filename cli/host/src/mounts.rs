@@ -83,6 +83,14 @@ impl Mounts {
         self.0.iter().filter(move |mount| disk.provides(mount))
     }
 
+    /// The mounts of the file system on `disk`, including btrfs. It resolves no path outside `/dev`.
+    pub fn file_systems_on(&self, disk: &Disk) -> impl Iterator<Item = &MountInfo> {
+        self.0.iter().filter(move |mount| {
+            let source = mount.mount_source.as_deref().unwrap_or_default();
+            source.starts_with("/dev/") && disk.is_source_of(mount)
+        })
+    }
+
     /// The paths of [`Self::of_disk`].
     pub fn points_of(&self, disk: &Disk) -> Vec<PathBuf> {
         self.of_disk(disk).map(mount_point).collect()

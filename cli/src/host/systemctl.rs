@@ -1,6 +1,7 @@
 //! The systemd units of a client: the login to a volume at boot, and the gateway.
 
 use std::path::Path;
+use std::time::Duration;
 
 use super::tool::Tool;
 use crate::failure::Outcome;
@@ -49,6 +50,29 @@ pub async fn is_shutting_down() -> bool {
         .is_ok_and(|state| state.trim() == "stopping")
 }
 
+/// A stop of `open-iscsi.service`, which unmounts every idle file system on an iSCSI disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InitiatorStop {
+    None,
+    Running,
+    Finished,
+}
+
+impl InitiatorStop {
+    fn from_properties(shown: &str, since: Duration) -> Self {
+        if shown.lines().any(|it| it == "ActiveState=deactivating") {
+            return Self::Running;
+        }
+        let stopped_us = shown
+            .lines()
+            .find_map(|it| it.strip_prefix("InactiveEnterTimestampMonotonic="));
+        match stopped_us.map(str::parse) {
+            Some(Ok(us)) if Duration::from_micros(us) > since => Self::Finished,
+            _ => Self::None,
+        }
+    }
+}
+
 /// One instance of `md99-volume@.service`.
 pub struct VolumeUnit {
     systemctl: Tool,
@@ -75,6 +99,28 @@ impl VolumeUnit {
         &self.name
     }
 
+    /// Whether open-iscsi has been stopping after `since`, on the monotonic clock.
+    pub async fn initiator_stop_since(&self, since: Duration) -> Outcome<InitiatorStop> {
+        let properties = "--property=ActiveState,InactiveEnterTimestampMonotonic";
+        let args = ["show", properties, "open-iscsi.service"];
+        let shown = self.systemctl.run(&args, &[]).await?;
+        Ok(InitiatorStop::from_properties(&shown, since))
+    }
+
+    /// Whether the mount unit for the absolute path `point` requires this unit.
+    pub async fn is_required_by(&self, point: &str) -> Outcome<bool> {
+        let args = ["show", "--property=Requires", "--value", point];
+        Ok(self.systemctl.run(&args, &[]).await?.contains(&self.name))
+    }
+
+    /// Starts or restarts the mount unit for `point`, without waiting for its device. It fails
+    /// rather than cancel another job, such as a stop of this unit.
+    pub async fn queue_mount_job(&self, verb: &str, point: &str) -> Outcome {
+        let args = [verb, "--no-block", "--job-mode=fail", point];
+        self.systemctl.run(&args, &[]).await?;
+        Ok(())
+    }
+
     /// Starts the unit now and at every boot.
     pub async fn enable(&self) -> Outcome {
         Ok(self
@@ -91,5 +137,25 @@ impl VolumeUnit {
             .run(&["disable", "--now", &self.name], &[])
             .await
             .map(drop)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_recent_stop_of_open_iscsi_counts() {
+        for (state, stopped_us, stop) in [
+            ("inactive", 0, InitiatorStop::None),
+            ("active", 4_000_000, InitiatorStop::None),
+            ("deactivating", 0, InitiatorStop::Running),
+            ("active", 6_000_000, InitiatorStop::Finished),
+        ] {
+            let shown =
+                format!("ActiveState={state}\nInactiveEnterTimestampMonotonic={stopped_us}\n");
+            let since = Duration::from_secs(5);
+            assert_eq!(InitiatorStop::from_properties(&shown, since), stop);
+        }
     }
 }

@@ -4,12 +4,7 @@
 MOUNT=/mnt/tank
 
 install_package_files() {
-    ln -sf /usr/local/bin/cluster /usr/bin/cluster
-    install -m 644 deploy/systemd/*.service /lib/systemd/system
-    install -m 644 deploy/udev/*.rules /lib/udev/rules.d
-    systemd-sysusers - <deploy/systemd/md99.sysusers
-    disable_busy_polling
-    systemctl daemon-reload
+    install_package
     systemctl enable --now multipathd
 }
 
@@ -42,6 +37,104 @@ mount_from_fstab() {
 }
 
 mounted_device() { readlink -e "$(findmnt -no SOURCE $MOUNT)"; }
+
+daemons_keep_their_released_name() {
+    local pid
+    pid=$(systemctl show --value -p MainPID md99-node)
+    equal program "$(readlink "/proc/$pid/exe")" /usr/bin/md99
+    equal 'process name' "$(<"/proc/$pid/comm")" cluster
+    # The `cluster upgrade` of 0.5.0 looks for this.
+    prints '=/usr/bin/cluster ' systemctl show --value -p ExecStart md99-node
+}
+
+watch_reads() {
+    awk '$1 == "syscr:" { print $2 }' "/proc/$(systemctl show --value -p MainPID "md99-paths@${MOUNT##*/}")/io"
+}
+
+watch_has_read_since() { [ "$(watch_reads)" -gt "$1" ]; }
+
+# The watch polls once a second, and reports nothing while all is well.
+await_polls() {
+    for _ in {1..8}; do
+        await watch_has_read_since "$(watch_reads)"
+        sleep 1
+    done
+}
+
+remounts() { journalctl -b -o cat -u 'md99-paths@*' | grep -c "^mounting $MOUNT again" || true; }
+
+has_remounted_since() { [ "$(remounts)" -gt "$1" ] && [ -z "$(systemctl list-jobs --no-legend '*.mount')" ] && mountpoint -q $MOUNT; }
+
+# mount_returns_after COMMAND...
+mount_returns_after() {
+    local before
+    write_file "$MOUNT/before-loss" 1
+    await_polls
+    before=$(remounts)
+    "$@"
+    await has_remounted_since "$before"
+    check_file "$MOUNT/before-loss" 1
+    write_file "$MOUNT/after-loss" 1
+}
+
+mount_returns_after_open_iscsi_restarts() {
+    systemctl is-active open-iscsi
+    mount_returns_after systemctl restart open-iscsi
+}
+
+multipath_mount_returns() {
+    mount_returns_after_open_iscsi_restarts
+    is_mounted_through_multipath
+}
+
+unmount_by_hand_stands() {
+    local before
+    await_polls
+    before=$(remounts)
+    umount $MOUNT
+    await_polls
+    iscsiadm -m node --logoutall=all
+    await iscsiadm -m session
+    await test -b "$(<device)"
+    await_polls
+    equal 'mounts by the watch' "$(remounts)" "$before"
+    systemctl start mnt-tank.mount
+}
+
+login_outlasts_a_failing_iscsiadm() {
+    systemctl stop md99-volume@tank
+    refused 'no active sessions' iscsiadm -m session
+    # It hides the real program for eight calls.
+    install /dev/stdin /usr/local/sbin/iscsiadm <<'SCRIPT'
+#!/bin/sh
+echo >>/run/iscsiadm-calls
+[ "$(wc -l </run/iscsiadm-calls)" -gt 8 ] && exec /sbin/iscsiadm "$@"
+SCRIPT
+    systemctl start mnt-tank.mount
+    [ "$(wc -l </run/iscsiadm-calls)" -gt 8 ] || fail 'the unit did not run the failing program'
+    rm /usr/local/sbin/iscsiadm
+    systemctl restart md99-paths@tank
+}
+
+nvme_mount_returns_after_a_disconnect() {
+    local MOUNT=/mnt/fast device
+    cluster create-volume fast --size 16M --replicas 1 --stripes 1 --protocol nvme
+    # An emulated host would take long over DH-HMAC-CHAP.
+    cluster allow-initiator fast '*'
+    device=$(connect fast)
+    mkfs.ext4 -q "$device"
+    echo "$device $MOUNT ext4 _netdev,nofail,x-systemd.requires=md99-volume@fast.service 0 2" >>/etc/fstab
+    systemctl daemon-reload
+    systemctl start mnt-fast.mount
+    mount_returns_after nvme disconnect -n nqn.2026-11.io.md99:fast
+    umount $MOUNT
+    cluster disconnect-volume fast
+    refused inactive systemctl is-active md99-paths@fast
+    equal controllers "$(ls /sys/class/nvme)" ''
+    sed -i "\| $MOUNT |d" /etc/fstab
+    systemctl daemon-reload
+    cluster delete-volume fast --yes
+}
 
 add_second_gateway() {
     local path

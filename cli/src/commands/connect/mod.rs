@@ -8,6 +8,7 @@ mod credentials;
 mod nvme;
 mod portals;
 mod session;
+mod watch;
 
 use std::path::Path;
 
@@ -18,7 +19,8 @@ use proto_cluster::cluster::{IqnPrefix, Protocol};
 use serde_json::json;
 
 use self::nvme::Subsystem;
-use self::session::{cannot_disconnect, device_path, guard_shutdown, log_in_when_served};
+use self::session::{Paths, cannot_disconnect, device_path, guard_shutdown, log_in_when_served};
+use self::watch::CommandLock;
 use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
 use crate::host::attach::{Intent, IscsiTarget};
@@ -70,6 +72,8 @@ enum Action {
     Login,
     /// The same for every path of a volume with two gateways
     Complete,
+    /// The same, and then restore every session and mount that is lost
+    Watch,
     /// Log out unless the device is in use, and keep the record
     Logout,
 }
@@ -188,6 +192,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         Failure::new(format!("there is no volume {name}"))
             .next("`cluster list-volumes` lists the volumes")
     })?;
+    let _lock = CommandLock::of(&iqn).take();
     let subsystem = Subsystem::of(name, &iqn);
     match volume.protocol() {
         Protocol::Nvme if own.is_some() => {
@@ -347,6 +352,7 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
             .unwrap_or_default(),
     );
     require_root()?;
+    let _lock = CommandLock::of(&iqn).take();
     let subsystem = Subsystem::of(name, &iqn);
     let target = IscsiTarget::new(Place::Host, &iqn);
     let has_sessions = !target.sessions().is_empty();
@@ -417,19 +423,22 @@ pub async fn session(args: SessionArgs) -> Outcome {
     let name = &args.name;
     let iqn = target_name(name, &IqnPrefix::default());
     let subsystem = Subsystem::of(name, &iqn);
-    if subsystem.is_connected() {
-        return match args.action {
-            Action::Login => subsystem.connect_when_served(1).await,
-            Action::Complete => subsystem.connect_when_served(usize::MAX).await,
-            Action::Logout => subsystem.disconnect().await,
-        };
-    }
     let target = IscsiTarget::new(Place::Host, &iqn);
-    // A logout without a session would not notice that root or open-iscsi is missing.
-    target.iscsiadm()?;
+    let is_nvme = subsystem.is_connected();
+    if !is_nvme {
+        // A logout without a session would not notice that root or open-iscsi is missing.
+        target.iscsiadm()?;
+    }
     match args.action {
-        Action::Login => log_in_when_served(&target, name, 1).await,
-        Action::Complete => log_in_when_served(&target, name, usize::MAX).await,
+        Action::Login if is_nvme => subsystem.connect_when_served(Paths::First).await,
+        Action::Login => log_in_when_served(&target, name, Paths::First).await,
+        Action::Complete if is_nvme => subsystem.connect_when_served(Paths::All).await,
+        Action::Complete => log_in_when_served(&target, name, Paths::All).await,
+        Action::Watch => {
+            watch::run(name, &target, &subsystem).await;
+            Ok(())
+        }
+        Action::Logout if is_nvme => subsystem.disconnect().await,
         Action::Logout => target
             .detach(Intent::Pause)
             .await

@@ -1,4 +1,4 @@
-//! What the commands add to `cli_host::attach`: the retries at boot, the guard at shutdown, and the
+//! What the commands add to `cli_host::attach`: the units' retries, the guard at shutdown, and the
 //! device's stable path.
 
 use std::fmt::Display;
@@ -18,10 +18,19 @@ use crate::host::shutdown;
 use crate::host::wait::{DEVICE_TIMEOUT, wait_for};
 use crate::render;
 
-/// Pause between login attempts at boot.
-const RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// How often a tool of this host is run at boot before its failure counts.
-const TOOL_ATTEMPTS: usize = 5;
+/// Pause between login attempts.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// Pause between two checks of a connected volume's sessions and mounts.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The paths that a unit connects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Paths {
+    First,
+    All,
+    /// Every path, and again whenever its session is gone. This never finishes.
+    Kept,
+}
 
 pub(super) fn not_connected(name: &str) -> Failure {
     Failure::new(format!("volume {name} is not connected to this host"))
@@ -42,10 +51,11 @@ pub(super) async fn guard_shutdown() {
     }
 }
 
-/// Logs in with the existing node records, until `wanted` paths or all of them are up.
-pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted: usize) -> Outcome {
+/// Logs in with the existing node records, until the `wanted` paths are up.
+pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted: Paths) -> Outcome {
     let iscsiadm = target.iscsiadm()?;
-    let portals = retry_tool(RETRY_INTERVAL, || iscsiadm.records()).await?;
+    // At boot, two `iscsiadm` race to create their lock directory.
+    let portals = persist("open-iscsi", RETRY_INTERVAL, || iscsiadm.records()).await;
     if portals.is_empty() {
         return Err(not_connected(name));
     }
@@ -56,9 +66,15 @@ pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted:
         let deferred = Deferred::for_target(target.iqn());
         if deferred.volume().is_some() && !target.sessions().is_empty() {
             // The volume is still in use through its single path.
-            return Ok(());
+            if wanted != Paths::Kept {
+                return Ok(());
+            }
+            until(|| target.sessions().is_empty()).await;
         }
-        retry_tool(RETRY_INTERVAL, || multipath.claim(&deferred)).await?;
+        persist("dm-multipath", RETRY_INTERVAL, || {
+            multipath.claim(&deferred)
+        })
+        .await;
     }
     let connect = async |portal: &String| {
         target
@@ -67,50 +83,67 @@ pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted:
             .map(drop)
             .map_err(Failure::from)
     };
-    retry_paths(name, &portals, wanted, connect).await;
+    let exists = |portal: &String| !target.sessions_at(portal).is_empty();
+    retry_paths(name, &portals, wanted, RETRY_INTERVAL, connect, exists).await;
     Ok(())
 }
 
-/// Repeats a step that can collide with another volume's unit. For example, two `iscsiadm` race to
-/// create their lock directory.
-async fn retry_tool<T, E, F: Future<Output = Result<T, E>>>(
+/// Repeats a step until it succeeds, and logs each new cause. The servers may boot long after this
+/// host, so only stopping the unit ends the attempts.
+pub(super) async fn persist<T, E: Display, F: Future<Output = Result<T, E>>>(
+    what: &str,
     pause: Duration,
     step: impl Fn() -> F,
-) -> Result<T, E> {
-    for _ in 1..TOOL_ATTEMPTS {
-        if let Ok(result) = step().await {
-            return Ok(result);
+) -> T {
+    let mut reported = String::new();
+    loop {
+        let cause = match step().await {
+            Ok(result) => return result,
+            Err(failure) => failure.to_string(),
+        };
+        if reported != cause {
+            render::aside(format!("waiting for {what}: {cause}"));
+            reported = cause;
         }
         sleep(pause).await;
     }
-    step().await
 }
 
-/// Repeats `connect` at each portal until it has succeeded at `wanted` of them, or at all. The
-/// servers may boot long after this host, so only stopping the unit ends the attempts.
+pub(super) async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Repeats `connect` at each portal until the `wanted` paths are up. `exists` says whether the
+/// kernel has a session at a portal, with or without a connection.
 pub(super) async fn retry_paths<P: Display>(
     name: &str,
     portals: &[P],
-    wanted: usize,
+    wanted: Paths,
+    pause: Duration,
     connect: impl AsyncFn(&P) -> Outcome,
+    exists: impl Fn(&P) -> bool,
 ) {
-    let persist = async |portal: &P| {
-        let mut reported = String::new();
-        while let Err(failure) = connect(portal).await {
-            if reported != failure.to_string() {
-                reported = failure.to_string();
-                render::aside(format!("waiting for volume {name} at {portal}: {reported}"));
+    let serve = async |portal: &P| {
+        let what = format!("volume {name} at {portal}");
+        loop {
+            persist(&what, pause, || connect(portal)).await;
+            if wanted != Paths::Kept {
+                return;
             }
-            sleep(RETRY_INTERVAL).await;
+            until(|| !exists(portal)).await;
+            render::aside(format!("the session of {what} is gone; logging in again"));
+            // Meanwhile udev removes the old disk, and the watch yields if a command logged out.
+            sleep(pause).await;
         }
     };
-    portals
-        .iter()
-        .map(persist)
-        .collect::<FuturesUnordered<_>>()
-        .take(wanted)
-        .count()
-        .await;
+    let mut paths: FuturesUnordered<_> = portals.iter().map(serve).collect();
+    if wanted == Paths::First {
+        paths.next().await;
+    } else {
+        paths.count().await;
+    }
 }
 
 pub(super) async fn device_path(disk: &Disk) -> Outcome<PathBuf> {
@@ -150,25 +183,41 @@ mod tests {
 
     use super::*;
 
-    /// Retries a step whose first `failures` attempts fail. The result holds the number of the last
-    /// attempt.
-    async fn after_failures(failures: usize) -> Result<usize, usize> {
-        let attempts = Cell::new(0);
-        retry_tool(Duration::ZERO, || async {
-            attempts.set(attempts.get() + 1);
-            if attempts.get() > failures {
-                Ok(attempts.get())
-            } else {
-                Err(attempts.get())
+    /// Connects until `wanted` is met, or the portal "dead" has refused 50 logins. The portal "lossy"
+    /// loses its first two sessions. Returns the number of logins there, and whether it finished.
+    async fn logins(wanted: Paths) -> (usize, bool) {
+        let logins = Cell::new(0);
+        let refusals = Cell::new(0);
+        let enough = tokio::sync::Notify::new();
+        let connect = async |portal: &String| {
+            if portal == "lossy" {
+                logins.set(logins.get() + 1);
+                return Ok(());
             }
-        })
-        .await
+            refusals.set(refusals.get() + 1);
+            if refusals.get() == 50 {
+                enough.notify_one();
+            }
+            sleep(Duration::from_millis(1)).await;
+            Err(Failure::new("refused"))
+        };
+        let exists = |_: &String| logins.get() > 2;
+        let portals = ["dead", "lossy"].map(String::from);
+        let has_finished = tokio::select! {
+            () = retry_paths("tank", &portals, wanted, Duration::ZERO, connect, exists) => true,
+            () = enough.notified() => false,
+        };
+        (logins.get(), has_finished)
     }
 
     #[tokio::test]
-    async fn a_tool_is_retried_a_few_times_at_boot() {
-        assert_eq!(after_failures(0).await, Ok(1));
-        assert_eq!(after_failures(TOOL_ATTEMPTS - 1).await, Ok(TOOL_ATTEMPTS));
-        assert_eq!(after_failures(usize::MAX).await, Err(TOOL_ATTEMPTS));
+    async fn the_boot_needs_one_path_and_the_other_is_never_abandoned() {
+        assert_eq!(logins(Paths::First).await, (1, true));
+        assert_eq!(logins(Paths::All).await, (1, false));
+    }
+
+    #[tokio::test]
+    async fn a_lost_session_is_replaced_while_the_other_gateway_is_down() {
+        assert_eq!(logins(Paths::Kept).await, (3, false));
     }
 }

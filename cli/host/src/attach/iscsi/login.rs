@@ -103,7 +103,8 @@ impl IscsiTarget {
         Ok(Attached { device, failures })
     }
 
-    async fn log_in(&self, iscsiadm: &Iscsiadm, portal: &str) -> Outcome<Path> {
+    /// The sessions that belong to the node record for `portal`.
+    pub fn sessions_at(&self, portal: &str) -> Vec<KernelSession> {
         // A record that was made by hand may have a host name, which matches any session.
         let address = portal.parse::<SocketAddr>().ok();
         let is_here = |session: &KernelSession| {
@@ -112,7 +113,11 @@ impl IscsiTarget {
                 .zip(address)
                 .is_none_or(|(at, wanted)| at == wanted)
         };
-        let sessions = || self.sessions().into_iter().filter(is_here);
+        self.sessions().into_iter().filter(is_here).collect()
+    }
+
+    async fn log_in(&self, iscsiadm: &Iscsiadm, portal: &str) -> Outcome<Path> {
+        let sessions = || self.sessions_at(portal).into_iter();
         let is_new = sessions().all(|session| session.disk().is_none());
         iscsiadm.login(portal).await?;
         let path = |session: KernelSession| {

@@ -12,7 +12,9 @@ use serde_json::json;
 
 use self::record::{Record, RecordFile};
 use super::portals::Portals;
-use super::session::{cannot_disconnect, guard_shutdown, retry_paths};
+use super::session::{
+    Paths, RETRY_INTERVAL, cannot_disconnect, guard_shutdown, persist, retry_paths,
+};
 use super::{ConnectArgs, credentials, instance, portals};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -46,6 +48,10 @@ impl<'a> Subsystem<'a> {
     /// Whether the host has a controller for the subsystem, or a record of it.
     pub(super) fn is_connected(&self) -> bool {
         self.record.exists() || !self.kernel.controllers().is_empty()
+    }
+
+    pub(super) fn disk(&self) -> Option<Disk> {
+        self.kernel.disk()
     }
 
     /// `cluster connect-volume`. It follows the volume to other gateways while the disk is in use.
@@ -173,8 +179,8 @@ impl<'a> Subsystem<'a> {
         })
     }
 
-    /// Connects as the record says, until `wanted` paths or all of them are up.
-    pub(super) async fn connect_when_served(&self, wanted: usize) -> Outcome {
+    /// Connects as the record says, until the `wanted` paths are up.
+    pub(super) async fn connect_when_served(&self, wanted: Paths) -> Outcome {
         let Record {
             portals,
             io_timeout,
@@ -183,7 +189,8 @@ impl<'a> Subsystem<'a> {
             .record
             .read()?
             .ok_or_else(|| super::session::not_connected(self.name))?;
-        let fabrics = Fabrics::open(Root::Own).await?;
+        nvme::require_root()?;
+        let fabrics = persist("NVMe/TCP", RETRY_INTERVAL, || Fabrics::open(Root::Own)).await;
         let login = Login {
             subsystem: self.kernel.nqn().to_owned(),
             host: HostIdentity::of_host(Path::new(nvme::CONFIG_DIR))?,
@@ -200,7 +207,13 @@ impl<'a> Subsystem<'a> {
                 .await
                 .map_err(Failure::from)
         };
-        retry_paths(self.name, &portals, wanted, connect).await;
+        let exists = |portal: &SocketAddr| {
+            let controllers = self.kernel.controllers();
+            controllers
+                .iter()
+                .any(|it| it.portal == Some(*portal) && it.host_nqn() == login.host.nqn)
+        };
+        retry_paths(self.name, &portals, wanted, RETRY_INTERVAL, connect, exists).await;
         Ok(())
     }
 
