@@ -68,11 +68,18 @@ fill_stage() {
     trap 'rm -rf "$stage"' EXIT
     rm -rf "$stage"
     mkdir "$stage"
-    install_program "$stage/cluster"
+    install_program "$stage/md99"
     run_program generate man "$stage/man"
     gzip -9n "$stage"/man/*
+    cp "$stage"/man/{cluster,md99}.1.gz
     run_program generate completions "$stage/completions"
     "$checkout/deploy/list-licenses" --notices >"$stage/THIRD-PARTY-NOTICES"
+}
+
+# Adds the units of a package to `stage`.
+stage_units() {
+    install -D -m 644 -t "$stage/units" "$checkout"/deploy/systemd/*.service
+    sed -i -f "$checkout/deploy/packaged-units.sed" "$stage"/units/*
 }
 
 # debian_changelog PACKAGE VERSION

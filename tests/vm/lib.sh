@@ -108,18 +108,20 @@ add_disk() {
     guest_disks[$1]+=" $2${4:+,$4}"
 }
 
-# lay_out_package DIR: the package's files, with its script in root/.
+# lay_out_package DIR: the package's files, with its scripts in root/.
 lay_out_package() {
     local files=$1
     rm -rf "$files"
     mkdir -p "$files/usr/bin"
-    strip -o "$files/usr/bin/cluster" "$binary"
-    chmod 755 "$files/usr/bin/cluster"
+    strip -o "$files/usr/bin/md99" "$binary"
+    chmod 755 "$files/usr/bin/md99"
+    ln -s md99 "$files/usr/bin/cluster"
     install -D -m 644 -t "$files/usr/lib/systemd/system" "$repo"/deploy/systemd/*.service
+    sed -i -f "$repo/deploy/packaged-units.sed" "$files"/usr/lib/systemd/system/*
     install -D -m 644 -t "$files/usr/lib/udev/rules.d" "$repo"/deploy/udev/*.rules
     install -D -m 644 "$repo/deploy/systemd/md99.sysusers" "$files/usr/lib/sysusers.d/md99.conf"
-    install -D -t "$files/usr/share/md99" "$repo/deploy/systemd/shutdown-guard"
-    install -D -t "$files/root" "$repo/deploy/debian/postinst"
+    install -D -t "$files/usr/share/md99" "$repo"/deploy/{before-removal,systemd/shutdown-guard}
+    install -D -t "$files/root" "$repo"/deploy/debian/{pre,post}{inst,rm}
 }
 
 # add_package GUEST...: gives each guest a disk with the files of the package, for `install_package` in inside/common.sh.

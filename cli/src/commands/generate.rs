@@ -51,12 +51,14 @@ pub fn run(root: Command, args: GenerateArgs) -> Outcome {
 
 fn completions(root: Command, dir: &Path) -> io::Result<()> {
     // clap_complete would offer hidden commands.
-    let mut public = Command::new("cluster")
+    let public = Command::new("cluster")
         .version(env!("CARGO_PKG_VERSION"))
         .args(root.get_arguments())
         .subcommands(visible(&root).cloned());
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-        clap_complete::generate_to(shell, &mut public, "cluster", dir)?;
+        for name in ["cluster", "md99"] {
+            clap_complete::generate_to(shell, &mut public.clone().name(name), name, dir)?;
+        }
     }
     Ok(())
 }
@@ -217,7 +219,15 @@ mod tests {
             run(crate::command(), GenerateArgs { what }).unwrap();
         }
         assert!(dir.join("cluster-dev-up.1").exists() && !dir.join("cluster-generate.1").exists());
-        for file in ["cluster.1", "cluster.bash", "_cluster", "cluster.fish"] {
+        for file in [
+            "cluster.1",
+            "cluster.bash",
+            "_cluster",
+            "cluster.fish",
+            "md99.bash",
+            "_md99",
+            "md99.fish",
+        ] {
             let text = std::fs::read_to_string(dir.join(file))
                 .unwrap()
                 .replace("\\-", "-");

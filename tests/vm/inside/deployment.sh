@@ -88,11 +88,12 @@ reinstallation_restarts_nothing() {
 purge_keeps_data() {
     local volumes
     volumes=$(lvs --noheadings -o lv_uuid vg0)
-    apt-get purge -y md99
+    apt-get purge -y md99 2>&1 | tee purge.log
+    grep -q 'md99: warning: the cluster may need this host' purge.log
     equal 'logical volumes' "$(lvs --noheadings -o lv_uuid vg0)" "$volumes"
     [ -n "$(ls /var/lib/md99/node)" ] || fail "the node's state is gone"
     apt-get install -y md99
-    systemctl enable md99-node
+    systemctl is-enabled md99-node
     systemctl restart md99-node
 }
 

@@ -2,7 +2,7 @@
 - name: Run cluster init
   ansible.builtin.command:
     argv: >-
-      {{ ['cluster', 'init', '--name=' ~ md99_cluster_name] + (['--iqn-prefix=' ~ md99_iqn_prefix] if md99_iqn_prefix else [])
+      {{ md99_program + ['init', '--name=' ~ md99_cluster_name] + (['--iqn-prefix=' ~ md99_iqn_prefix] if md99_iqn_prefix else [])
          + md99_host_options + md99_options.node }}
   register: md99_init
   changed_when: md99_init.rc == 0

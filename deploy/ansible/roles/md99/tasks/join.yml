@@ -4,7 +4,7 @@
   block:
     - name: Create the token
       ansible.builtin.command:
-        argv: "{{ ['cluster', 'create-token'] + md99_token_options[md99_kind] }}"
+        argv: "{{ md99_program + ['create-token'] + md99_token_options[md99_kind] }}"
       delegate_to: "{{ md99_issuer }}"
       register: md99_token
       changed_when: md99_token.rc == 0
@@ -25,7 +25,7 @@
 
     - name: Run cluster join
       ansible.builtin.command:
-        argv: "{{ ['cluster', 'join', '--token-file=/run/md99-token'] + md99_host_options + md99_options[md99_kind] }}"
+        argv: "{{ md99_program + ['join', '--token-file=/run/md99-token'] + md99_host_options + md99_options[md99_kind] }}"
       changed_when: true
 
   always:

@@ -24,6 +24,9 @@ md99_issuer: >-
   {{ md99_files | items | selectattr(1, 'contains', 'admin') | rejectattr(1, 'contains', 'gateway.pending')
      | map('first') | first | default(md99_servers[0]) }}
 
+# Up to 0.5.0 the program is only named cluster. On a host with RPMs, that name may be Graphviz's.
+md99_program: [sh, -c, 'exec "$(command -v md99 || echo cluster)" "$@"', md99]
+
 # The options of `cluster init` and `cluster join`. Empty values are left out.
 md99_host_options: >-
   {{ {'--node-name': md99_node_name, '--address': md99_address, '--failure-domain': md99_failure_domain}
