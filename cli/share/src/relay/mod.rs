@@ -58,6 +58,8 @@ pub type ProbeSource = Arc<Mutex<Option<SocketAddr>>>;
 
 pub struct Relay {
     nfsd: SocketAddr,
+    /// The order under which the volume was mounted.
+    mounted: Order,
     orders: watch::Receiver<Order>,
     ledger: Arc<Ledger>,
     /// Until when I/O errors are passed on. It outlives the server.
@@ -76,12 +78,14 @@ pub struct Relay {
 impl Relay {
     pub fn new(
         nfsd: SocketAddr,
+        mounted: Order,
         orders: watch::Receiver<Order>,
         ledger: Ledger,
         io_error_ms: Arc<AtomicU64>,
     ) -> Rc<Self> {
         Rc::new(Self {
             nfsd,
+            mounted,
             orders,
             ledger: Arc::new(ledger),
             io_error_ms,
@@ -189,7 +193,10 @@ impl Relay {
 
     /// Call it before each message is passed on, because the process may have been frozen (F3).
     fn check_lease(&self) -> io::Result<()> {
-        if self.failure.borrow().is_some() || now_ms() >= serves_until_ms(&self.orders.borrow()) {
+        let epoch = |order: &Order| order.grant.as_ref().map(|grant| grant.epoch);
+        let order = self.orders.borrow();
+        let has_lease = epoch(&order) == epoch(&self.mounted) && now_ms() < serves_until_ms(&order);
+        if self.failure.borrow().is_some() || !has_lease {
             return Err(self.fail("its gateway's lease has ended"));
         }
         Ok(())

@@ -233,6 +233,7 @@ impl Rig {
         let orders = watch::Sender::new(order(1, now_ms() + TIMEOUT_MS));
         let relay = Relay::new(
             nfsd.local_addr().unwrap(),
+            order(1, 0),
             orders.subscribe(),
             memory.ledger(),
             io_error_ms,
@@ -458,6 +459,17 @@ fn no_reply_passes_after_the_lease() {
 }
 
 #[test]
+fn no_call_passes_under_the_lease_of_a_later_session() {
+    run(async {
+        let rig = Rig::start(&Memory::default()).await;
+        let mut ends = rig.connect().await;
+        rig.orders.send_replace(order(2, now_ms() + TIMEOUT_MS));
+        assert_eq!(ends.call(&lookup(1)).await, None);
+        rig.fails_with("lease").await;
+    });
+}
+
+#[test]
 fn no_call_passes_without_a_grant() {
     run(async {
         let rig = Rig::start(&Memory::default()).await;
@@ -522,6 +534,7 @@ fn client_needs_a_listed_address_and_a_privileged_port() {
         // That client lacked both, and only root could connect with the port alone.
         let relay = Relay::new(
             rig.address,
+            order(1, 0),
             rig.orders.subscribe(),
             memory.ledger(),
             Arc::default(),

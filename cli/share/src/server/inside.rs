@@ -61,6 +61,7 @@ fn run(server: &Server, disk: &Disk, socket: TcpSocket, usage: &Usage) -> Outcom
             .cannot(&format!("listen on {}", order.listen))?;
         let relay = Relay::new(
             nfsd::ADDRESS,
+            order.clone(),
             server.orders.clone(),
             ledger,
             server.io_error_ms.clone(),
