@@ -54,23 +54,44 @@ pub async fn is_shutting_down() -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InitiatorStop {
     None,
-    Running,
-    Finished,
+    /// The unit is stopping, stopped, or still starting again.
+    InEffect,
+    Restarted,
 }
 
 impl InitiatorStop {
     fn from_properties(shown: &str, since: Duration) -> Self {
-        if shown.lines().any(|it| it == "ActiveState=deactivating") {
-            return Self::Running;
-        }
-        let stopped_us = shown
-            .lines()
-            .find_map(|it| it.strip_prefix("InactiveEnterTimestampMonotonic="));
-        match stopped_us.map(str::parse) {
-            Some(Ok(us)) if Duration::from_micros(us) > since => Self::Finished,
-            _ => Self::None,
+        let value = |key: &str| shown.lines().find_map(|it| it.strip_prefix(key));
+        let time = |event: &str| {
+            let us =
+                value(&format!("{event}TimestampMonotonic=")).and_then(|it| it.parse::<u64>().ok());
+            Duration::from_micros(us.unwrap_or(0))
+        };
+        let stop_began = time("ActiveExit");
+        match value("ActiveState=") {
+            Some("deactivating") => Self::InEffect,
+            _ if stop_began.is_zero() || time("InactiveEnter") <= since => Self::None,
+            Some("active") => Self::Restarted,
+            // Every start checks the conditions, even one that is then skipped or fails.
+            Some("inactive" | "failed") if time("Condition") > stop_began => Self::Restarted,
+            _ => Self::InEffect,
         }
     }
+}
+
+/// Whether open-iscsi has been stopping after `since`, on the monotonic clock.
+pub async fn initiator_stop_since(since: Duration) -> Outcome<InitiatorStop> {
+    let Some(systemctl) = systemctl() else {
+        return Ok(InitiatorStop::None);
+    };
+    let args = [
+        "show",
+        "--property=ActiveState,ConditionTimestampMonotonic",
+        "--property=ActiveExitTimestampMonotonic,InactiveEnterTimestampMonotonic",
+        "open-iscsi.service",
+    ];
+    let shown = systemctl.run(&args, &[]).await?;
+    Ok(InitiatorStop::from_properties(&shown, since))
 }
 
 /// One instance of `md99-volume@.service`.
@@ -97,14 +118,6 @@ impl VolumeUnit {
     /// The unit's full name.
     pub fn name(&self) -> &str {
         &self.name
-    }
-
-    /// Whether open-iscsi has been stopping after `since`, on the monotonic clock.
-    pub async fn initiator_stop_since(&self, since: Duration) -> Outcome<InitiatorStop> {
-        let properties = "--property=ActiveState,InactiveEnterTimestampMonotonic";
-        let args = ["show", properties, "open-iscsi.service"];
-        let shown = self.systemctl.run(&args, &[]).await?;
-        Ok(InitiatorStop::from_properties(&shown, since))
     }
 
     /// Whether the mount unit for the absolute path `point` requires this unit.
@@ -145,15 +158,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_recent_stop_of_open_iscsi_counts() {
-        for (state, stopped_us, stop) in [
-            ("inactive", 0, InitiatorStop::None),
-            ("active", 4_000_000, InitiatorStop::None),
-            ("deactivating", 0, InitiatorStop::Running),
-            ("active", 6_000_000, InitiatorStop::Finished),
+    fn a_recent_stop_of_open_iscsi_lasts_until_its_next_start() {
+        for (state, began_s, ended_s, started_s, stop) in [
+            ("inactive", 0, 0, 0, InitiatorStop::None),
+            ("inactive", 0, 0, 6, InitiatorStop::None),
+            ("failed", 0, 7, 6, InitiatorStop::None),
+            ("active", 2, 3, 4, InitiatorStop::None),
+            ("deactivating", 6, 0, 1, InitiatorStop::InEffect),
+            ("inactive", 4, 7, 1, InitiatorStop::InEffect),
+            ("failed", 6, 7, 1, InitiatorStop::InEffect),
+            ("activating", 6, 7, 8, InitiatorStop::InEffect),
+            ("active", 6, 7, 8, InitiatorStop::Restarted),
+            ("inactive", 6, 7, 8, InitiatorStop::Restarted),
+            ("failed", 6, 9, 8, InitiatorStop::Restarted),
         ] {
-            let shown =
-                format!("ActiveState={state}\nInactiveEnterTimestampMonotonic={stopped_us}\n");
+            let shown = format!(
+                "ActiveState={state}\nActiveExitTimestampMonotonic={began_s}000000\n\
+                 InactiveEnterTimestampMonotonic={ended_s}000000\n\
+                 ConditionTimestampMonotonic={started_s}000000\n"
+            );
             let since = Duration::from_secs(5);
             assert_eq!(InitiatorStop::from_properties(&shown, since), stop);
         }

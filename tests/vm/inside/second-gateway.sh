@@ -82,6 +82,32 @@ mount_returns_after_open_iscsi_restarts() {
     mount_returns_after systemctl restart open-iscsi
 }
 
+watch_has_said() { journalctl -b -o cat -u md99-paths@tank | grep -c "$1"; }
+
+stop_of_open_iscsi_stands() {
+    local before
+    await_polls
+    before=$(remounts)
+    systemctl stop open-iscsi
+    await watch_has_said "$MOUNT has been lost for 60 s"
+    refused 'no active sessions' iscsiadm -m session
+    systemctl start open-iscsi
+    await test -b "$(<device)"
+    await_polls
+    equal 'mounts by the watch' "$(remounts)" "$before"
+    systemctl start mnt-tank.mount
+}
+
+new_watch_respects_an_earlier_logout() {
+    systemctl stop md99-paths@tank mnt-tank.mount
+    iscsiadm -m node --logoutall=all
+    systemctl start md99-paths@tank
+    await watch_has_said 'stays logged out'
+    refused 'no active sessions' iscsiadm -m session
+    connect tank
+    systemctl start mnt-tank.mount
+}
+
 multipath_mount_returns() {
     mount_returns_after_open_iscsi_restarts
     is_mounted_through_multipath

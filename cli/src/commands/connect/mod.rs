@@ -20,7 +20,7 @@ use serde_json::json;
 
 use self::nvme::Subsystem;
 use self::session::{Paths, cannot_disconnect, device_path, guard_shutdown, log_in_when_served};
-use self::watch::CommandLock;
+use self::watch::{CommandLock, LoginGuard};
 use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
 use crate::host::attach::{Intent, IscsiTarget};
@@ -429,11 +429,12 @@ pub async fn session(args: SessionArgs) -> Outcome {
         // A logout without a session would not notice that root or open-iscsi is missing.
         target.iscsiadm()?;
     }
+    let guard = LoginGuard::default();
     match args.action {
-        Action::Login if is_nvme => subsystem.connect_when_served(Paths::First).await,
-        Action::Login => log_in_when_served(&target, name, Paths::First).await,
-        Action::Complete if is_nvme => subsystem.connect_when_served(Paths::All).await,
-        Action::Complete => log_in_when_served(&target, name, Paths::All).await,
+        Action::Login if is_nvme => subsystem.connect_when_served(Paths::First, &guard).await,
+        Action::Login => log_in_when_served(&target, name, Paths::First, &guard).await,
+        Action::Complete if is_nvme => subsystem.connect_when_served(Paths::All, &guard).await,
+        Action::Complete => log_in_when_served(&target, name, Paths::All, &guard).await,
         Action::Watch => {
             watch::run(name, &target, &subsystem).await;
             Ok(())

@@ -9,6 +9,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
 
+use super::watch::{LoginGuard, abandon_path, volume_of};
 use crate::failure::{Failure, Outcome};
 use crate::host::attach::IscsiTarget;
 use crate::host::disk::{self, Disk};
@@ -52,7 +53,12 @@ pub(super) async fn guard_shutdown() {
 }
 
 /// Logs in with the existing node records, until the `wanted` paths are up.
-pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted: Paths) -> Outcome {
+pub(super) async fn log_in_when_served(
+    target: &IscsiTarget,
+    name: &str,
+    wanted: Paths,
+    guard: &LoginGuard,
+) -> Outcome {
     let iscsiadm = target.iscsiadm()?;
     // At boot, two `iscsiadm` race to create their lock directory.
     let portals = persist("open-iscsi", RETRY_INTERVAL, || iscsiadm.records()).await;
@@ -76,12 +82,18 @@ pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted:
         })
         .await;
     }
-    let connect = async |portal: &String| {
-        target
-            .attach(std::slice::from_ref(portal), is_multipath, None)
-            .await
-            .map(drop)
-            .map_err(Failure::from)
+    let connect = async |portal: &String| -> Outcome {
+        guard.check_initiator().await?;
+        let attached = target
+            .attach(std::slice::from_ref(portal), is_multipath, guard.volume())
+            .await;
+        for session in target.sessions_at(portal) {
+            if guard.is_other_volume(session.disk().as_ref().and_then(volume_of)) {
+                iscsiadm.logout(session.id).await?;
+                abandon_path(name).await;
+            }
+        }
+        attached.map(drop).map_err(Failure::from)
     };
     let exists = |portal: &String| !target.sessions_at(portal).is_empty();
     retry_paths(name, &portals, wanted, RETRY_INTERVAL, connect, exists).await;

@@ -15,6 +15,7 @@ use super::portals::Portals;
 use super::session::{
     Paths, RETRY_INTERVAL, cannot_disconnect, guard_shutdown, persist, retry_paths,
 };
+use super::watch::{LoginGuard, abandon_path, volume_of};
 use super::{ConnectArgs, credentials, instance, portals};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -47,7 +48,11 @@ impl<'a> Subsystem<'a> {
 
     /// Whether the host has a controller for the subsystem, or a record of it.
     pub(super) fn is_connected(&self) -> bool {
-        self.record.exists() || !self.kernel.controllers().is_empty()
+        self.record.exists() || self.has_controller()
+    }
+
+    pub(super) fn has_controller(&self) -> bool {
+        !self.kernel.controllers().is_empty()
     }
 
     pub(super) fn disk(&self) -> Option<Disk> {
@@ -180,7 +185,7 @@ impl<'a> Subsystem<'a> {
     }
 
     /// Connects as the record says, until the `wanted` paths are up.
-    pub(super) async fn connect_when_served(&self, wanted: Paths) -> Outcome {
+    pub(super) async fn connect_when_served(&self, wanted: Paths, guard: &LoginGuard) -> Outcome {
         let Record {
             portals,
             io_timeout,
@@ -198,10 +203,15 @@ impl<'a> Subsystem<'a> {
         };
         guard_shutdown().await;
         let connect = async |portal: &SocketAddr| -> Outcome {
-            self.kernel
-                .attach(&fabrics, &login, &[*portal], None, None)
-                .await
-                .map_err(Failure::from)?;
+            let attached = self
+                .kernel
+                .attach(&fabrics, &login, &[*portal], None, guard.volume())
+                .await;
+            if guard.is_other_volume(self.disk().as_ref().and_then(volume_of)) {
+                self.disconnect().await?;
+                abandon_path(self.name).await;
+            }
+            attached?;
             self.kernel
                 .raise_io_timeout(&[*portal], io_timeout)
                 .await

@@ -6,19 +6,25 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
+use uuid::Uuid;
 
-use super::CommandLock;
+use super::{CommandLock, monotonic_now, volume_of};
 use crate::commands::connect::session::{POLL_INTERVAL, RETRY_INTERVAL, persist};
 use crate::failure::Outcome;
 use crate::host::disk::Disk;
 use crate::host::mounts::{Mounts, mount_point};
-use crate::host::systemctl::{InitiatorStop, VolumeUnit};
+use crate::host::systemctl::{self, InitiatorStop, VolumeUnit};
 use crate::render;
+
+/// After this time, another host may have mounted the volume.
+const RESTORE_LIMIT: Duration = Duration::from_secs(60);
+/// systemd unmounts a dead mount at once or never. An unmount after this many polls is not its work.
+const SETTLED_POLLS: u32 = 3;
 
 /// A mount of the volume, as it was last seen working.
 struct Known {
+    volume: Uuid,
     /// The file system's device number, as `MAJOR:MINOR`.
     number: String,
     /// The kernel's name for the device.
@@ -27,6 +33,8 @@ struct Known {
     inode: u64,
     /// On the monotonic clock.
     seen_at: Duration,
+    /// How many polls have found it mounted without its device.
+    dead_polls: u32,
     is_lost: bool,
 }
 
@@ -35,16 +43,20 @@ struct Known {
 struct Facts {
     /// An earlier poll has decided to restore the mount.
     is_lost: bool,
+    unseen_for: Duration,
+    dead_polls: u32,
+    is_mounted: bool,
     has_device: bool,
     initiator: InitiatorStop,
     is_command_running: bool,
-    /// The volume has a disk now, which may be a new one.
+    /// The same volume has a disk now, which may be a new one.
     is_attached: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Forget,
+    Expire,
     Wait,
     Restore,
 }
@@ -52,10 +64,16 @@ enum Verdict {
 fn judge(facts: Facts) -> Verdict {
     let has_cause = !facts.has_device || facts.initiator != InitiatorStop::None;
     let is_accident = has_cause && !facts.is_command_running;
-    if !facts.is_lost && !is_accident {
+    let is_cleared_by_hand = !facts.is_mounted && facts.dead_polls >= SETTLED_POLLS;
+    let may_return = facts.is_lost || is_accident;
+    if is_cleared_by_hand || !may_return {
         return Verdict::Forget;
     }
-    if facts.is_command_running || !facts.is_attached || facts.initiator == InitiatorStop::Running {
+    if facts.unseen_for >= RESTORE_LIMIT {
+        return Verdict::Expire;
+    }
+    if facts.is_command_running || !facts.is_attached || facts.initiator == InitiatorStop::InEffect
+    {
         return Verdict::Wait;
     }
     Verdict::Restore
@@ -85,19 +103,29 @@ async fn poll(
     lock: &CommandLock,
     disks: Vec<Disk>,
 ) -> Outcome {
-    let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
+    let now = monotonic_now();
     let table = Mounts::read()?;
-    let is_attached = disks.iter().any(Disk::is_ready);
-    for disk in disks.into_iter().flat_map(Disk::stack) {
-        let Some(inode) = inode_of(disk.name()) else {
+    let attached: Vec<Uuid> = disks
+        .iter()
+        .filter(|disk| disk.is_ready())
+        .filter_map(volume_of)
+        .collect();
+    let stacks = disks.into_iter().flat_map(|disk| {
+        let volume = volume_of(&disk);
+        disk.stack().into_iter().map(move |disk| (volume, disk))
+    });
+    for (volume, disk) in stacks {
+        let Some((volume, inode)) = volume.zip(inode_of(disk.name())) else {
             continue;
         };
         for mount in table.file_systems_on(&disk) {
             let found = Known {
+                volume,
                 number: mount.majmin.clone(),
                 device: disk.name().to_owned(),
                 inode,
                 seen_at: now,
+                dead_polls: 0,
                 is_lost: false,
             };
             known.insert(mount_point(mount), found);
@@ -113,18 +141,27 @@ async fn poll(
             mount.seen_at = now;
             continue;
         }
+        mount.dead_polls += u32::from(is_mounted);
         let facts = Facts {
             is_lost: mount.is_lost,
             has_device,
             is_command_running: lock.is_held(),
-            initiator: unit.initiator_stop_since(mount.seen_at).await?,
-            is_attached,
+            initiator: systemctl::initiator_stop_since(mount.seen_at).await?,
+            is_attached: !attached.is_empty() && attached.iter().all(|id| *id == mount.volume),
+            unseen_for: monotonic_now().saturating_sub(mount.seen_at),
+            dead_polls: mount.dead_polls,
+            is_mounted,
         };
         mount.is_lost = true;
         match judge(facts) {
             Verdict::Wait => continue,
             Verdict::Restore if is_mounted => restore(unit, "restart", &point).await?,
             Verdict::Restore => restore(unit, "start", &point).await?,
+            Verdict::Expire => render::aside(format!(
+                "warning: {} has been lost for {} s; mount it by hand if no other host uses it",
+                point.display(),
+                RESTORE_LIMIT.as_secs()
+            )),
             Verdict::Forget => {}
         }
         known.remove(&point);
@@ -157,6 +194,9 @@ mod tests {
 
     const UNMOUNTED: Facts = Facts {
         is_lost: false,
+        unseen_for: Duration::ZERO,
+        dead_polls: 0,
+        is_mounted: false,
         has_device: true,
         initiator: InitiatorStop::None,
         is_command_running: false,
@@ -185,13 +225,38 @@ mod tests {
         assert_eq!(judge(facts), Verdict::Wait);
     }
 
+    #[test]
+    fn a_mount_that_is_lost_for_a_minute_stays_lost() {
+        let mut facts = UNMOUNTED;
+        facts.is_lost = true;
+        facts.unseen_for = Duration::from_secs(59);
+        assert_eq!(judge(facts), Verdict::Restore);
+        facts.unseen_for = Duration::from_secs(60);
+        assert_eq!(judge(facts), Verdict::Expire);
+        facts.initiator = InitiatorStop::InEffect;
+        assert_eq!(judge(facts), Verdict::Expire);
+    }
+
+    #[test]
+    fn a_late_unmount_of_a_dead_mount_stands() {
+        let mut facts = UNMOUNTED;
+        facts.is_lost = true;
+        facts.has_device = false;
+        facts.dead_polls = SETTLED_POLLS - 1;
+        assert_eq!(judge(facts), Verdict::Restore);
+        facts.dead_polls = SETTLED_POLLS;
+        assert_eq!(judge(facts), Verdict::Forget);
+        facts.is_mounted = true;
+        assert_eq!(judge(facts), Verdict::Restore);
+    }
+
     /// open-iscsi keeps every session if another file system is busy.
     #[test]
     fn an_unmount_by_open_iscsi_is_undone_even_if_the_session_stays() {
         let mut facts = UNMOUNTED;
-        facts.initiator = InitiatorStop::Running;
+        facts.initiator = InitiatorStop::InEffect;
         assert_eq!(judge(facts), Verdict::Wait);
-        facts.initiator = InitiatorStop::Finished;
+        facts.initiator = InitiatorStop::Restarted;
         assert_eq!(judge(facts), Verdict::Restore);
     }
 }
