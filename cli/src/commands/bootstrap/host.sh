@@ -31,6 +31,7 @@ probe() {
     for name in node.toml node.pending gateway.toml gateway.pending admin; do
         [ ! -e /etc/md99/$name ] || echo "file $name"
     done
+    if grep -qs '^role *= *.witness' /etc/md99/*.toml; then echo 'has witness'; fi
     extract cluster.toml 's/^id *= *"\(.*\)".*/cluster \1/p'
     for daemon in node gateway; do
         extract $daemon.toml 's/^\(control_\)\?\(listen\|name\) *= *"\(.*\)".*/\2 \3/p

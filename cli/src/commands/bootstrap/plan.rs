@@ -227,6 +227,12 @@ fn check_host(facts: &Facts) -> Outcome {
                 .next("name a storage node as a server, and any other host with --client"),
         );
     }
+    if facts.says("has witness") {
+        return Err(
+            Failure::new(format!("{host} is already a witness of a cluster"))
+                .next("leave it out; bootstrap does not change a host that runs only a witness"),
+        );
+    }
     let name = facts.name();
     if name == "localhost" || setup::member_name(name).is_err() {
         return Err(Failure::new(format!(

@@ -205,6 +205,7 @@ fn an_unfit_host_is_refused() {
         ("machine aarch64", "aarch64"),
         ("installed 0.5.0-1", "has md99 0.5.0-1"),
         ("file gateway.toml", "another role"),
+        ("has witness", "already a witness"),
         ("group 0", "already has a volume group"),
         ("group 3\ndisk /dev/sdc pool", "already has a volume group"),
         ("disk /dev/sdc blank 1073741824 4096 ", "sector sizes"),
