@@ -3,7 +3,7 @@
 
 use clap::Args;
 use client_admin::admin::{Admin, CancelledJobs, Change, JobRequest, Jobs, trash_in};
-use proto_cluster::cluster::Goal;
+use proto_cluster::cluster::{ClusterStatus, Goal, Role};
 use proto_placement::jobs::MAX_ESTIMATED_MOVES;
 use serde_json::json;
 
@@ -136,7 +136,9 @@ pub(super) async fn rebalance(admin: &Admin, args: RebalanceArgs) -> Outcome {
     if !args.dry_run {
         return run(admin, JobRequest::Rebalance, &args.job).await;
     }
-    let view = admin.status().await?.view;
+    let current = admin.status().await?;
+    let down = down_nodes(&current);
+    let view = current.view;
     let moves = proto_placement::rebalance::plan(&view, MAX_ESTIMATED_MOVES);
     let described = moves.iter().filter_map(|planned| {
         let volume = view.volume(planned.volume)?;
@@ -157,7 +159,7 @@ pub(super) async fn rebalance(admin: &Admin, args: RebalanceArgs) -> Outcome {
         let entry = |(volume, mirror, size, from, to)| json!({ "volume": volume, "mirror": mirror, "size": size, "from": from, "to": to });
         render::json(&json!({ "moves": described.map(entry).collect::<Vec<_>>() }));
     } else if moves.is_empty() {
-        render::line("the cluster is balanced: no move would improve it");
+        render::line(format!("{}: no move would improve it", balance(&down)));
     } else {
         let rows = described.map(|(name, mirror, bytes, from, to)| {
             [
@@ -273,11 +275,30 @@ async fn run(admin: &Admin, request: JobRequest, flags: &JobArgs) -> Outcome {
             return Ok(());
         }
     }
-    render::line(completion(&request, &jobs));
+    render::line(completion(&request, &jobs, &after));
     Ok(())
 }
 
-fn completion(request: &JobRequest, jobs: &Jobs) -> String {
+fn down_nodes(status: &ClusterStatus) -> Vec<String> {
+    let members = status.view.members.iter();
+    members
+        .filter(|member| member.role == Role::Node)
+        .filter(|node| !status.members.iter().any(|it| it.id == node.id && it.up))
+        .map(|node| node.name.clone())
+        .collect()
+}
+
+fn balance(down: &[String]) -> String {
+    if down.is_empty() {
+        return "the cluster is balanced".to_owned();
+    }
+    format!(
+        "could not consider {} (down); the rest of the cluster is balanced",
+        down.join(", ")
+    )
+}
+
+fn completion(request: &JobRequest, jobs: &Jobs, after: &ClusterStatus) -> String {
     let name = jobs.drained.as_deref().unwrap_or_default();
     match request {
         JobRequest::DrainNode { .. } | JobRequest::ReplaceNode { .. } => format!(
@@ -289,7 +310,7 @@ fn completion(request: &JobRequest, jobs: &Jobs) -> String {
                 "{name} is empty, and takes no replicas until `cluster drain-pool {name} --cancel`"
             )
         }
-        JobRequest::Rebalance => "the cluster is balanced".to_owned(),
+        JobRequest::Rebalance => balance(&down_nodes(after)),
         JobRequest::MoveReplicas { volume, to, .. } => {
             let replicas = if jobs.goals.len() == 1 {
                 "replica"
@@ -302,5 +323,16 @@ fn completion(request: &JobRequest, jobs: &Jobs) -> String {
                 to.as_deref().unwrap_or_default()
             )
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rebalance_names_the_nodes_that_are_down() {
+        assert_eq!(balance(&[]), "the cluster is balanced");
+        assert!(balance(&["a".into(), "b".into()]).starts_with("could not consider a, b (down)"));
     }
 }

@@ -63,13 +63,21 @@ pub async fn rotate(config: Option<&Path>, args: RotateArgs) -> Outcome {
     for principal in &rotation.pending {
         if is_finished {
             render::aside(format!(
-                "warning: {principal} is locked out; run `cluster renew-identity` on its host, or remove it"
+                "warning: {principal} is locked out; run `cluster renew-identity` on its host, or {}",
+                removal(principal)
             ));
         } else {
             render::aside(format!("{principal} has not switched yet"));
         }
     }
     Ok(())
+}
+
+fn removal(principal: &Principal) -> String {
+    match principal {
+        Principal::Admin(name) => format!("remove it with `cluster revoke-admin {name}`"),
+        _ => "remove it".to_owned(),
+    }
 }
 
 pub async fn renew(args: RenewArgs) -> Outcome {
@@ -191,4 +199,15 @@ fn installed_dirs() -> Outcome<Vec<PathBuf>> {
         );
     }
     Ok(dirs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_locked_out_admin_is_removed_with_revoke_admin() {
+        assert!(removal(&Principal::Admin("ann".into())).contains("`cluster revoke-admin ann`"));
+        assert_eq!(removal(&Principal::Gateway("g".into())), "remove it");
+    }
 }
