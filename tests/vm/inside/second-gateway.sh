@@ -4,6 +4,9 @@
 MOUNT=/mnt/tank
 
 install_package_files() {
+    # open-iscsi's scripts cannot parse the LVM reports that become_node_and_client configures.
+    mkdir -p /etc/lvm-defaults /etc/systemd/system/open-iscsi.service.d
+    printf '%s\n' '[Service]' Environment=LVM_SYSTEM_DIR=/etc/lvm-defaults >/etc/systemd/system/open-iscsi.service.d/lvm.conf
     install_package
     systemctl enable --now multipathd
 }
