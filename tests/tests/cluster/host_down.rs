@@ -225,6 +225,10 @@ const NOT_RUN: &[(&str, &str)] = &[
         "upgrade",
         "it needs ssh; its own test skips a host that is down",
     ),
+    (
+        "bootstrap",
+        "it needs ssh; its own test names a host that is down",
+    ),
     ("recover-cluster", "it needs a cluster without a quorum"),
     ("read-replicas", "it contacts no cluster"),
     ("connect-volume", "it needs the kernel's initiators"),

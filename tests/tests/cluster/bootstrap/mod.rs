@@ -149,6 +149,10 @@ fn nothing_changes_without_known_keys_working_links_and_confirmation() {
         ],
     );
     says(
+        &site.fails("--yes --pool=/run/pool server1 down"),
+        &["No route to host", "must work for every host"],
+    );
+    says(
         &site.ok("--dry-run --yes --pool=/run/pool server1"),
         &["create a new cluster"],
     );
