@@ -48,7 +48,7 @@ cat >"$file"
 pub(crate) enum HostKeys {
     /// Only those in `known_hosts`, whatever ssh's configuration says.
     Known,
-    /// Also those that the user has told ssh to accept. ssh's warning about them is shown.
+    /// Also those that the configuration of ssh accepts. ssh's warning about them is shown.
     AsConfigured,
 }
 

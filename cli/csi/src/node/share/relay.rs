@@ -133,7 +133,7 @@ async fn serve(mut client: TcpStream, state: watch::Sender<State>) -> io::Result
         match dial(&servers, DIAL_ROUND).await {
             Ok(server) => {
                 state.send_modify(|state| state.outage = None);
-                return pass(client, server, state.subscribe()).await;
+                return pass(client, server, servers.first().copied(), state.subscribe()).await;
             }
             Err(cause) => state.send_modify(|state| {
                 if state.outage.is_none() {
@@ -158,6 +158,7 @@ async fn serve(mut client: TcpStream, state: watch::Sender<State>) -> io::Result
 async fn pass(
     mut client: TcpStream,
     mut server: TcpStream,
+    owner_at_dial: Option<SocketAddr>,
     state: watch::Receiver<State>,
 ) -> io::Result<()> {
     let address = server.peer_addr()?;
@@ -169,17 +170,20 @@ async fn pass(
     tokio::select! {
         ended = copy_buf(&mut calls, &mut to_server) => ended.map(drop),
         ended = copy_buf(&mut replies, &mut to_client) => ended.map(drop),
-        () = deposed(address, state) => Ok(()),
+        () = deposed(address, owner_at_dial, state) => Ok(()),
     }
 }
 
 /// Completes when the owner changes to another server. The host of a frozen server still answers
 /// keepalives.
-async fn deposed(server: SocketAddr, mut state: watch::Receiver<State>) {
-    let mut known = state.borrow().servers.first().copied();
-    while state.changed().await.is_ok() {
-        let owner = state.borrow().servers.first().copied();
-        if owner != known && owner != Some(server) {
+async fn deposed(
+    server: SocketAddr,
+    mut known: Option<SocketAddr>,
+    mut state: watch::Receiver<State>,
+) {
+    loop {
+        let owner = state.borrow_and_update().servers.first().copied();
+        if (owner != known && owner != Some(server)) || state.changed().await.is_err() {
             return;
         }
         known = owner;
@@ -260,6 +264,23 @@ mod tests {
             assert!(client.read_u8().await.is_err());
         })
         .await;
+    }
+
+    #[tokio::test]
+    async fn owner_that_changed_during_the_dial_ends_the_connection() {
+        let [old, new] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let state = watch::Sender::new(State {
+            servers: vec![new, old],
+            ..State::default()
+        });
+        let ended = |server| {
+            timeout(
+                Duration::ZERO,
+                deposed(server, Some(old), state.subscribe()),
+            )
+        };
+        assert!(ended(old).await.is_ok());
+        assert!(ended(new).await.is_err());
     }
 
     #[tokio::test]
