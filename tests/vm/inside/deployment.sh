@@ -29,7 +29,7 @@ only_root_is_an_admin() {
 every_drill_passed() {
     jq -c '.scenarios[] | del(.timeline, .events)' drill.json
     equal 'scenarios that passed' "$(jq -c '[.scenarios[] | select(.data_correct and .error == null) | .scenario] | sort' drill.json)" \
-        "$(cluster drill --list --json | jq -c '[.scenarios[].scenario] - ["lose-node", "lose-gateway", "manage-volumes"] | sort')"
+        "$(cluster drill --list --json | jq -c '[.scenarios[] | select(.description | endswith("only when named") | not) | .scenario] | sort')"
     [ -s drill.html ]
 }
 
