@@ -13,6 +13,9 @@ SHUTDOWN_TIMEOUT_S=300
 COMMAND_TIMEOUT_S=3600
 HOLD_TIMEOUT_S=3600
 SUBNET=10.0.0
+# The guests run Debian 13. An empty value selects this machine's release.
+export MD99_VM_RELEASE=${MD99_VM_RELEASE-trixie}
+[ -z "$MD99_VM_RELEASE" ] || export MD99_VM_KERNEL=6.12
 
 dir='' binary='' package='' release_files='' hold='' only='' has_run_only='' LONG='' temporary='' passed=0
 
@@ -250,19 +253,17 @@ install_binary() {
     on "$1" 'install -m 755 /dev/stdin /usr/local/bin/cluster && sync' <"$dir/cluster"
 }
 
-# Copies this machine's smartctl to the guest, and loads the SATA and NVMe drivers, which the image lacks.
+# Copies this machine's smartctl to the guest, and loads the SATA drivers, which the image lacks.
 install_smartctl() {
     local files=$dir/smartctl-files
     [ -x /usr/sbin/smartctl ] || die "smartmontools is not installed"
     mkdir -p "$files"
     dpkg-deb --fsys-tarfile "$("$here/guest")/kernel.deb" |
-        tar -x -C "$files" --wildcards --transform 's|.*/||' '*/ata/'{libata,libahci,ahci}'.ko*' '*/nvme/host/nvme'{-core,}'.ko*'
+        tar -x -C "$files" --wildcards --transform 's|.*/||' '*/ata/'{libata,libahci,ahci}'.ko*'
     cp /usr/sbin/smartctl "$files"
     # shellcheck disable=SC2016 # The guest expands these.
-    tar -c -C "$files" . | on "$1" 'set -e; mkdir -p drivers; cd drivers; tar -x -m; mv smartctl /usr/sbin; modprobe sd_mod
-        for module in libata libahci ahci nvme-core nvme; do
-            [ -d "/sys/module/$(echo $module | tr - _)" ] || insmod $module.ko*
-        done; udevadm settle'
+    tar -c -C "$files" . | on "$1" 'set -e; mkdir -p drivers; cd drivers; tar -x -m; mv smartctl /usr/sbin; modprobe -a sd_mod nvme
+        for module in libata libahci ahci; do [ -d "/sys/module/$module" ] || insmod $module.ko*; done; udevadm settle'
 }
 
 # inside GUEST SCRIPT FUNCTION [ARGUMENT...]: calls a function of inside/SCRIPT.sh in the guest.
