@@ -76,7 +76,7 @@ connect() { cluster connect-volume "$1"; }
 diagnose() {
     dmesg --level=emerg,alert,crit,err,warn | tail -n 8
     if [ -d $DEV_DIR ]; then
-        find $DEV_DIR -name '*.log' -exec tail -n 12 {} +
+        find $DEV_DIR -type f -name log -exec tail -n 12 {} +
     else
         journalctl --no-pager -n 40 -u 'md99*' || true
         journalctl --no-pager -n 15 -u 'md99-shutdown-*' || true
