@@ -230,6 +230,17 @@ async fn a_crashed_cluster_of_0_5_0_keeps_every_byte_and_its_backup_settings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_cluster_of_0_6_0_keeps_every_byte_and_its_background_share() {
+    let cluster = unpack_fixture("0.6.0");
+    cluster.dev_up(&[]);
+    cluster.ok(&["export-volume", "archive"]);
+    check_every_byte(&cluster, 0).await;
+    assert_eq!(status(&cluster)["feature_level"], 6);
+    let settings = cluster.json(&["set-cluster", "--rebuild-limit", "none", "--json"]);
+    assert_eq!(settings["background_share"], 60);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_replayed() {
     let cluster = unpack_fixture("layout-5");
     let mut expected = vec![1; MIB];
