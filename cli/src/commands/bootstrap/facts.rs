@@ -74,6 +74,13 @@ impl Facts {
         self.says(&format!("file {daemon}.toml")) && !self.says(&format!("file {daemon}.pending"))
     }
 
+    /// Whether dpkg has stopped in the middle of md99's package. The program may run even so.
+    pub(super) fn has_unfinished_package(&self) -> bool {
+        ["half-installed", "unpacked", "half-configured"]
+            .iter()
+            .any(|state| self.first(state).is_some())
+    }
+
     pub(super) fn is_new(&self) -> bool {
         !self.has_begun("node") && !self.has_begun("gateway")
     }

@@ -171,6 +171,10 @@ impl<'a> Plan<'a> {
             if !facts.is_complete() {
                 steps.extend(dependencies(facts, &pools)?);
                 steps.extend(install);
+                if facts.has_unfinished_package() {
+                    // apt may refuse the dependencies until the package is repaired.
+                    steps.reverse();
+                }
                 if !args.keep_firewall {
                     steps.extend(openings(facts, address));
                 }
@@ -323,6 +327,12 @@ fn installation<'a>(
             .next("run the package's own program, or leave out --package"));
         }
         return Ok(Some(Step::InstallPackage(package)));
+    }
+    if facts.is_new() && facts.has_unfinished_package() {
+        return Err(Failure::new(format!(
+            "the package md99 is only partly installed on {host}"
+        ))
+        .next("give --package, which installs it again"));
     }
     if !facts.is_new() || facts.first("installed").is_some() {
         if program.and_then(release) == release(own) {

@@ -117,6 +117,24 @@ fn each_host_gets_the_packages_of_its_system_and_role() {
 }
 
 #[test]
+fn a_partly_installed_package_is_repaired_before_anything_else() {
+    for state in ["half-installed", "unpacked", "half-configured"] {
+        let report = format!("{state} 0.6.0-1\nprogram {VERSION}\nlacks lvm");
+        let hosts = [server(1, &[DISK, &report])];
+        assert_refused(&[], &hosts, "partly installed");
+        assert_eq!(
+            planned(&["--package=p"], &hosts).unwrap(),
+            [[
+                "install the package md99 0.6.0-1",
+                "install lvm2",
+                CREATE,
+                INIT
+            ]]
+        );
+    }
+}
+
+#[test]
 fn only_a_disk_that_is_reported_as_blank_is_used() {
     let others = "disk /dev/sdc used it holds ext4\ndisk /dev/sdd \ndisk /dev/sde blank";
     let expected = [
