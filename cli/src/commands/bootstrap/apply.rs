@@ -48,13 +48,12 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// A step outlives an interrupted run, so every script first waits for the one before it. The
-    /// `echo` ends any line that the login has printed.
+    /// A step outlives an interrupted run, so every script first waits for the one before it.
     fn script(&self, commands: &str) -> String {
         format!(
             "GROUP={GROUP}\n{FUNCTIONS}\n{}\nexec 9>>/run/md99-bootstrap-step\n\
              flock -w {} 9 || fail 'a step of an earlier bootstrap is still running'\n\
-             echo\n(\n{commands}\n) 9>&-\nexit 0",
+             (\n{commands}\n) 9>&-\nexit 0",
             self.shell.when_free(),
             self.args.timeout / 2
         )

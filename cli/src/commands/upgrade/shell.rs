@@ -23,6 +23,8 @@ const KEEPALIVE: &str = "ServerAliveInterval=30";
 const SSH_FAILED: i32 = 255;
 /// The exit status of [`LOCK`] when another run holds the lock.
 const BUSY: i32 = 75;
+/// Every script prints this line first. Any output before it comes from the login.
+const BEGUN: &str = "md99-script-begun\n";
 
 /// Holds the lock on the file `$1` for the verb `$2`, until the connection ends.
 const LOCK: &str = r#"exec 9>>"$1"
@@ -96,20 +98,21 @@ impl Shell {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| self.failure(address, Some(Err(error))))?;
-        let mut lines = BufReader::new(child.stdout.take().expect("the output is piped")).lines();
-        while let Ok(line) = tokio::time::timeout(self.timeout, lines.next_line()).await {
-            match line {
-                Ok(Some(line)) if line.ends_with("locked") => {
+        let mut reader = BufReader::new(child.stdout.take().expect("the output is piped"));
+        let locking = async {
+            let mut stdout = Vec::new();
+            while let Ok(1..) = reader.read_until(b'\n', &mut stdout).await {
+                if stdout.ends_with(format!("{BEGUN}locked\n").as_bytes()) {
                     let address = address.to_owned();
                     self.locks.borrow_mut().push(HostLock { address, child });
                     return Ok(());
                 }
-                // The login's start-up files may print something.
-                Ok(Some(_)) => {}
-                _ => return Err(self.failure(address, Some(child.wait_with_output().await))),
             }
-        }
-        Err(self.failure(address, None))
+            let ended = child.wait_with_output().await;
+            Err(self.failure(address, Some(ended.map(|rest| Output { stdout, ..rest }))))
+        };
+        let locked = tokio::time::timeout(self.timeout, locking).await;
+        locked.unwrap_or_else(|_| Err(self.failure(address, None)))
     }
 
     /// Runs the script with `sh -e`, and returns its standard output.
@@ -142,13 +145,14 @@ impl Shell {
         self.check_locks()?;
         let mut command = self.command(address, script);
         let ended = tokio::time::timeout(self.timeout, command.stdin(input).output()).await;
-        match ended.ok() {
-            Some(Ok(output)) if output.status.success() => {
-                self.show_key_warnings(address, &String::from_utf8_lossy(&output.stderr));
-                Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-            }
-            ended => Err(self.failure(address, ended)),
+        if let Ok(Ok(output)) = &ended
+            && output.status.success()
+            && let Some((_, printed)) = String::from_utf8_lossy(&output.stdout).split_once(BEGUN)
+        {
+            self.show_key_warnings(address, &String::from_utf8_lossy(&output.stderr));
+            return Ok(printed.to_owned());
         }
+        Err(self.failure(address, ended.ok()))
     }
 
     fn command(&self, address: &str, script: &str) -> Command {
@@ -159,7 +163,10 @@ impl Shell {
         }
         // A lower level would hide what ssh says about a host key.
         command.args(["-o", "LogLevel=INFO"]);
-        command.args(self.ssh.command(address, script).as_std().get_args());
+        // A terminal would alter the files on standard input, and echo a token.
+        command.args(["-o", "RequestTTY=no"]);
+        let script = format!("echo {BEGUN}{script}");
+        command.args(self.ssh.command(address, &script).as_std().get_args());
         command
     }
 
@@ -222,10 +229,22 @@ fn explain(user: &str, address: &str, output: &Output) -> Failure {
             return Failure::new(format!("the ssh host key of {address} is unknown")).next(accept);
         }
     }
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let has_begun = printed.contains(BEGUN);
+    if !has_begun && code != Some(SSH_FAILED) {
+        return Failure::new(format!(
+            "ssh {user}@{address}: the login did not run the command: {} ({})",
+            format!("{printed}{said}").trim(),
+            output.status
+        ));
+    }
     let cause = format!("ssh {user}@{address}: {} ({})", said.trim(), output.status);
     if said.contains("No space left on device") || said.contains("Disk quota exceeded") {
         return Failure::new(format!("a file system of {address} is full: {cause}"))
             .next("free space there; `df -h /var/cache /usr` shows how much is left");
+    }
+    if has_begun && code == Some(SSH_FAILED) {
+        return Failure::new(cause).next(format!("check the connection to {address}"));
     }
     if code == Some(BUSY) {
         return Failure::new(cause)
@@ -240,10 +259,10 @@ mod tests {
 
     use super::*;
 
-    fn explained(code: i32, said: &str) -> Failure {
+    fn explained(code: i32, printed: &str, said: &str) -> Failure {
         let output = Output {
             status: ExitStatusExt::from_raw(code << 8),
-            stdout: Vec::new(),
+            stdout: printed.into(),
             stderr: said.into(),
         };
         explain("root", "server1", &output)
@@ -252,18 +271,28 @@ mod tests {
     #[test]
     fn an_unknown_or_changed_host_key_is_explained() {
         let refused = "Host key verification failed.\r\n";
-        let unknown = explained(255, refused);
+        let unknown = explained(255, "", refused);
         assert_eq!(unknown.cause(), "the ssh host key of server1 is unknown");
         assert!(unknown.advice().unwrap().contains("ssh root@server1 true"));
-        let changed = explained(255, &format!("@ WARNING: {KEY_CHANGED}! @\r\n{refused}"));
+        let changed = explained(
+            255,
+            "",
+            &format!("@ WARNING: {KEY_CHANGED}! @\r\n{refused}"),
+        );
         assert!(changed.cause().contains("has changed"));
         assert!(changed.advice().unwrap().contains("ssh-keygen -R server1"));
-        assert_eq!(explained(255, "No route to host").advice(), None);
+        assert_eq!(explained(255, "", "No route to host").advice(), None);
+    }
+
+    #[test]
+    fn a_lost_connection_is_not_blamed_on_the_script() {
+        let lost = explained(255, BEGUN, "client_loop: send disconnect: Broken pipe");
+        assert_eq!(lost.advice().unwrap(), "check the connection to server1");
     }
 
     #[test]
     fn a_full_disk_is_named() {
-        let full = explained(1, "cat: write error: No space left on device");
+        let full = explained(1, BEGUN, "cat: write error: No space left on device");
         assert!(full.cause().starts_with("a file system of server1 is full"));
         assert!(full.advice().unwrap().contains("df -h"));
     }

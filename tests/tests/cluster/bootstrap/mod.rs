@@ -152,6 +152,12 @@ fn nothing_changes_without_known_keys_working_links_and_confirmation() {
         &site.fails("--yes --pool=/run/pool server1 down"),
         &["No route to host", "must work for every host"],
     );
+    for flag in ["--yes", "--dry-run"] {
+        says(
+            &site.fails(&format!("{flag} --pool=/run/pool cloud")),
+            &["did not run the command", "Log in as debian"],
+        );
+    }
     says(
         &site.ok("--dry-run --yes --pool=/run/pool server1"),
         &["create a new cluster"],

@@ -115,6 +115,9 @@ impl Ssh {
         command.args([
             "-o",
             "BatchMode=yes",
+            // ssh refuses a command if its configuration has another.
+            "-o",
+            "RemoteCommand=none",
             "-o",
             &format!("ConnectTimeout={}", connect_timeout.as_secs()),
         ]);
