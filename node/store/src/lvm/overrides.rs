@@ -13,6 +13,9 @@ const PINNED: &[&str] = &[
     // A test run reports success for changes that it has not made.
     "global/test=0",
     "global/wait_for_locks=1",
+    // A power cut can leak chunks of a thin pool. Without the second option, which Debian's LVM
+    // omits, thin_check 1 fails instead of reclaiming them. Real damage still fails the check.
+    r#"global/thin_check_options=["-q","--clear-needs-check-flag"]"#,
     // The polling daemon would finish a `pvmove` without md99's filter.
     "global/use_lvmpolld=0",
     // LVM ignores filters while it uses a devices file.
@@ -79,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_lvm_is_told_to_ignore_the_settings_that_it_lacks() {
+    fn an_older_lvm_ignores_the_settings_that_it_lacks() {
         let overrides = HostSettings::parse("config {\n\tabort_on_errors=1\n}\n").overrides("[]");
         assert!(overrides.split(' ').any(|it| it == "config/checks=0"));
     }

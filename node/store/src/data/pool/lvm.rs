@@ -502,6 +502,7 @@ impl LvmPool {
         if !steps.is_empty() {
             self.refresh().await;
         }
+        failures.dedup();
         self.state().failures = failures;
         self.progress.send_replace(if confirmed {
             Progress::Numbered
