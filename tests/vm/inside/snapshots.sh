@@ -200,7 +200,7 @@ recorded_snapshots_are_unchanged() {
         cluster delete-snapshot "tank@$name"
     done
     replicas_agree
-    ! grep -rE --include='*.log' 'panicked|needs a full resync' "$DEV_DIR" || fail "a power cut cost a replica"
+    ! grep -rE --include=log 'panicked|needs a full resync' "$DEV_DIR" || fail "a power cut cost a replica"
 }
 
 each_replica_has_survived_the_cuts() { each_replica_serves_the_snapshots_alone; }
