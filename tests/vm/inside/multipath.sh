@@ -83,8 +83,9 @@ stop_and_verify() {
     echo "$(wc -l <written) files were written"
 }
 
-# A command after a failover or a change of the reservation may first get unit attentions.
-settle() { await sg_turs "$1"; }
+# A command after a failover or a change of the reservation may first get unit attentions. This is TEST UNIT READY,
+# which the sg_turs of Debian 13 fails to send.
+settle() { await sg_raw "$1" 00 00 00 00 00 00; }
 
 # The same write as the file system would send, past dm-multipath. Exit status 24 is a reservation conflict.
 write_status() {
