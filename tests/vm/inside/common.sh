@@ -2,7 +2,7 @@
 # Assertions and helpers for the functions that run inside a guest.
 set -eEuo pipefail
 shopt -s inherit_errexit
-trap 'echo "failed at ${BASH_SOURCE[0]-}:$LINENO: $BASH_COMMAND" >&2' ERR
+trap 'echo "failed with status $? at ${BASH_SOURCE[0]-}:$LINENO: $BASH_COMMAND" >&2' ERR
 
 AWAIT_TIMEOUT_S=600
 DEV_DIR=/srv/md99

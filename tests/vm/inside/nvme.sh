@@ -232,7 +232,16 @@ check_job() { job "$1" && echo verify_only; }
 run_jobs() {
     printf '%s\n' '[global]' thread size=16M rw=randwrite bssplit=4k/60:64k/35:512k/5 ioengine=libaio iodepth=16 direct=1 fsync=32 \
         end_fsync=1 verify_interval=4k verify_fatal=1 verify_state_save=0 "$(</dev/stdin)" >load.fio
+    # Linux may send SIGPIPE when a gateway crashes.
+    [ -e no-more-crashes ] || trap '' PIPE
     fio --output=fio.log load.fio
+}
+
+has_finished_rounds() { load_has_written 0 && [ "$(wc -l <written)" -ge "$1" ]; }
+
+stop_ignoring_sigpipe() {
+    touch no-more-crashes
+    await has_finished_rounds $(($(wc -l <written) + 1))
 }
 
 # Until `stop` exists, verifies each file and overwrites it. The other files exercise the page cache and the journal.

@@ -19,9 +19,10 @@ use client_export::{Export, Host, Path, Refusal, Requester, Termination};
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::NexusId;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::connection::{Broken, Connected, Connection};
+use super::connection::{Broken, Connected, Connection, LINGER, close_gently};
 use super::identifies::{Due, Identifies};
 use super::registry::{Arrival, ControllerId};
 use super::signal::Signal;
@@ -195,6 +196,8 @@ pub(super) struct Association<'a> {
     attachment: Option<Attachment>,
     /// By queue id.
     queues: Vec<Option<Box<OpenQueue>>>,
+    /// The connections of a controller that has closed in order.
+    lingering: JoinSet<()>,
     /// The queue that is read first in the next round, so that all share the controller's memory.
     first: usize,
     /// Raised for `identifies`, `joining`, `terminated` and `tick`.
@@ -287,6 +290,7 @@ impl<'a> Association<'a> {
             queues: vec![Some(OpenQueue::new(admin, &inbox.task)?)],
             control: Signal::new(&inbox.task),
             inbox,
+            lingering: JoinSet::new(),
             first: 0,
             joining,
             terminated: Some(terminated),
@@ -305,6 +309,8 @@ impl<'a> Association<'a> {
         if self.controller.is_shut_down() {
             self.visit.logged_out();
         }
+        // The attachment lasts meanwhile, so a gateway that stops waits too.
+        while self.lingering.join_next().await.is_some() {}
         end
     }
 
@@ -343,7 +349,12 @@ impl<'a> Association<'a> {
                 .ending()
                 .filter(|end| *end != End::Closed || self.unsent() == 0)
             {
-                self.queues.clear();
+                for queue in self.queues.drain(..).flatten() {
+                    if end == End::Closed {
+                        let closed = close_gently(queue.connection.stream, LINGER);
+                        self.lingering.spawn_local(closed);
+                    }
+                }
                 self.loss = None;
                 self.joining.close();
                 self.inbox.heard_ms.set(None);

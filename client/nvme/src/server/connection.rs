@@ -5,13 +5,30 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::command::{Completion, Status, Submission};
 use crate::connect::Connect;
 use crate::queue::{Fatal, Queue};
+
+/// How long a host gets to close its side of a connection.
+pub(super) const LINGER: Duration = Duration::from_secs(1);
+
+/// Ends the output, and discards the input until the host closes too, for at most `limit`.
+///
+/// A closed socket would answer further commands with a reset. Linux may send a command from the
+/// process that has issued the I/O, and then kills that process with SIGPIPE.
+pub(super) async fn close_gently(mut stream: TcpStream, limit: Duration) {
+    let drain = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    // The connection closes in any case.
+    let _ = tokio::time::timeout(limit, drain).await;
+}
 
 /// Why a connection is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -124,5 +141,37 @@ impl Connected {
             stream: TcpStream::from_std(self.stream)?,
             queue: self.queue,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    async fn connect() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let host = TcpStream::connect(listener.local_addr().unwrap()).await;
+        (host.unwrap(), listener.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn a_host_that_sends_after_the_close_gets_no_reset() {
+        let (mut host, target) = connect().await;
+        let closed = tokio::spawn(close_gently(target, Duration::MAX));
+        assert_eq!(host.read(&mut [0]).await.unwrap(), 0);
+        for _ in 0..16 {
+            host.write_all(&[0; 64 << 10]).await.unwrap();
+        }
+        drop(host);
+        closed.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_silent_host_does_not_hold_up_the_close() {
+        let (mut host, target) = connect().await;
+        close_gently(target, Duration::from_millis(1)).await;
+        assert_eq!(host.read(&mut [0]).await.unwrap(), 0);
     }
 }
