@@ -19,10 +19,9 @@ use client_export::{Export, Host, Path, Refusal, Requester, Termination};
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::NexusId;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::connection::{Broken, Connected, Connection, LINGER, close_gently};
+use super::connection::{Broken, Connected, Connection};
 use super::identifies::{Due, Identifies};
 use super::registry::{Arrival, ControllerId};
 use super::signal::Signal;
@@ -196,8 +195,6 @@ pub(super) struct Association<'a> {
     attachment: Option<Attachment>,
     /// By queue id.
     queues: Vec<Option<Box<OpenQueue>>>,
-    /// The connections of a controller that has closed in order.
-    lingering: JoinSet<()>,
     /// The queue that is read first in the next round, so that all share the controller's memory.
     first: usize,
     /// Raised for `identifies`, `joining`, `terminated` and `tick`.
@@ -211,8 +208,9 @@ pub(super) struct Association<'a> {
     close_by: Option<u64>,
     tick: Interval,
     outputs: Vec<Output>,
+    id: ControllerId,
     /// The session table lists the controller until the volume has finished its commands.
-    _held: (ControllerId, Handle),
+    _held: Handle,
 }
 
 impl<'a> Association<'a> {
@@ -290,7 +288,6 @@ impl<'a> Association<'a> {
             queues: vec![Some(OpenQueue::new(admin, &inbox.task)?)],
             control: Signal::new(&inbox.task),
             inbox,
-            lingering: JoinSet::new(),
             first: 0,
             joining,
             terminated: Some(terminated),
@@ -299,7 +296,8 @@ impl<'a> Association<'a> {
             close_by: None,
             tick,
             outputs: Vec::new(),
-            _held: (id, handle),
+            id,
+            _held: handle,
         })
     }
 
@@ -309,8 +307,6 @@ impl<'a> Association<'a> {
         if self.controller.is_shut_down() {
             self.visit.logged_out();
         }
-        // The attachment lasts meanwhile, so a gateway that stops waits too.
-        while self.lingering.join_next().await.is_some() {}
         end
     }
 
@@ -351,8 +347,7 @@ impl<'a> Association<'a> {
             {
                 for queue in self.queues.drain(..).flatten() {
                     if end == End::Closed {
-                        let closed = close_gently(queue.connection.stream, LINGER);
-                        self.lingering.spawn_local(closed);
+                        self.id.linger(queue.connection.stream);
                     }
                 }
                 self.loss = None;

@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use client_export::Termination;
 use client_export::access::{Denial, Policy};
 use client_export::table::{Handle, SessionTable};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::connection::Connected;
+use super::connection::{Connected, LINGER, close_gently};
 use super::resolver::Resolver;
 use crate::connect::{Connect, Refusal};
 use crate::controller::Namespace;
@@ -138,6 +139,8 @@ pub struct Registry {
     pub(super) resolver: Resolver,
     /// Changes when a discovery log may have changed.
     pub(super) changed: watch::Sender<()>,
+    /// Each controller and each lingering connection has a receiver.
+    open: watch::Sender<()>,
 }
 
 impl Default for Registry {
@@ -149,7 +152,19 @@ impl Default for Registry {
 /// A controller's id, released on drop.
 pub(super) struct ControllerId {
     registry: Registry,
+    open: watch::Receiver<()>,
     pub number: u16,
+}
+
+impl ControllerId {
+    /// Closes a connection of this controller. Only [`Registry::close`] waits for that.
+    pub(super) fn linger(&self, stream: TcpStream) {
+        let open = self.open.clone();
+        tokio::task::spawn_local(async move {
+            close_gently(stream, LINGER).await;
+            drop(open);
+        });
+    }
 }
 
 impl Drop for ControllerId {
@@ -178,6 +193,7 @@ impl Registry {
             table,
             resolver: Resolver::default(),
             changed: watch::Sender::default(),
+            open: watch::Sender::default(),
         }
     }
 
@@ -254,6 +270,12 @@ impl Registry {
         }
     }
 
+    /// Closes all controllers, and waits briefly until their hosts have closed too.
+    pub async fn close(&self) {
+        self.retain(|_| false);
+        let _ = tokio::time::timeout(LINGER, self.open.closed()).await;
+    }
+
     /// Removes the other subsystems, which closes their controllers. Call it after each round of
     /// changes, including those of access lists, because it also updates the discovery controllers.
     pub fn retain(&self, keeps: impl Fn(&str) -> bool) {
@@ -313,6 +335,7 @@ impl Registry {
         Ok((
             ControllerId {
                 registry: self.clone(),
+                open: self.open.subscribe(),
                 number,
             },
             queues,

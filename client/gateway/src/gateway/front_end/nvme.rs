@@ -330,7 +330,7 @@ impl NvmePorts {
             _ = futures::future::join(io, discovery) => {}
             () = shutdown => {}
         }
-        registry.retain(|_| false);
+        registry.close().await;
     }
 }
 
