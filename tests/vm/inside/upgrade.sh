@@ -35,7 +35,7 @@ install_old_package() {
     rm old.deb
 }
 
-client_token() { cluster create-token --role client --no-vote | grep -om 1 'md99-[^ ]*'; }
+client_token() { cluster create-token --role client --no-vote --admin | grep -om 1 'md99-[^ ]*'; }
 
 is_complete() {
     cluster status --json |
