@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use client::mirror::Standing;
+use client::mirror::{MirrorStatus, Standing};
 use proto::cluster::{ReasonCode, VolumeState};
 
 use super::checker::Checker;
@@ -183,6 +183,7 @@ impl World {
             if self.run_until(OPERATOR_AFTER, well) {
                 break;
             }
+            self.check_returned_replicas_unblock();
             self.recover_if_blocked();
             if self.failure().is_some() {
                 return;
@@ -253,6 +254,22 @@ impl World {
             .any(|r| is_dirty(r) && (is_flattening || is_sweeping(r)))
         {
             self.run_until(EQUAL_WITHIN, |w| !w.replicas.iter().any(is_dirty));
+        }
+    }
+
+    /// Regions are released once every replica is back, unless the mirror's status demands an
+    /// operator (R12). A forced recovery would hide any other wait.
+    fn check_returned_replicas_unblock(&mut self) {
+        let is_stuck = |w: &World| {
+            (0..w.gateways.len())
+                .filter_map(|g| w.session(g))
+                .any(|s| s.core.status().iter().any(awaits_returned_replica))
+        };
+        if is_stuck(self) && !self.run_until(ANSWERED_WITHIN, |w| !is_stuck(w)) {
+            self.env.fail(
+                Checker::Waits,
+                "R12: regions wait for a replica that is back".to_owned(),
+            );
         }
     }
 
@@ -547,4 +564,15 @@ impl World {
         lines.push(format!("operator: {}", self.operator.describe()));
         lines.join("\n")
     }
+}
+
+/// Whether the status says that a replica's return would release regions, although none is absent.
+fn awaits_returned_replica(mirror: &MirrorStatus) -> bool {
+    let cause = mirror.waits.as_deref().unwrap_or_default();
+    mirror.wait_code == Some(ReasonCode::RegionsBlocked)
+        && !cause.contains("need recover-volume --force")
+        && mirror
+            .replicas
+            .iter()
+            .all(|r| matches!(r.standing, Standing::InSync | Standing::Joining { .. }))
 }

@@ -222,6 +222,21 @@ fn a_missing_replica_is_explained_by_its_network_or_its_pool() {
 }
 
 #[test]
+fn blocked_regions_ask_for_a_replica_only_while_it_is_absent() {
+    let mut status = status();
+    let mirror = &mut status.sessions[0].report.mirrors[0];
+    mirror.waiting = Some("any words".into());
+    mirror.waiting_code = Some(ReasonCode::RegionsBlocked);
+    finds(
+        &status,
+        Health::Waiting,
+        &["next: every replica is back", "recover-volume tank"],
+    );
+    lose_replica(&mut status, 2, ReasonCode::ConnectionLost);
+    finds(&status, Health::Waiting, &["next: bring that replica back"]);
+}
+
+#[test]
 fn a_gateways_warning_stays_on_one_line() {
     let mut status = status();
     status.sessions[0]

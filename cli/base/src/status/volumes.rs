@@ -317,6 +317,9 @@ fn add_waiting(
             .fold(reported.waiting.clone().unwrap_or_default(), with_place)
     };
     let next = match code {
+        ReasonCode::RegionsBlocked if absent().next().is_none() => format!(
+            "every replica is back; if this lasts, see what `cluster recover-volume {name}` would lose"
+        ),
         ReasonCode::CannotAttach | ReasonCode::RegionsBlocked => {
             format!(
                 "bring that replica back, or see what `cluster recover-volume {name}` would lose"

@@ -390,6 +390,12 @@ impl Reconciler {
         }
     }
 
+    /// Whether the blocked regions need a forced recovery even if every replica returns. An awaited
+    /// replica may then be newer than the members in some of them, and older in others (R12).
+    pub fn needs_operator(&self) -> bool {
+        !(self.wait_for & self.stale_awaited).is_empty()
+    }
+
     /// Whether no awaited replica has missed a write to a suspect region. If so, a later session
     /// may also use those replicas as repair sources (R8). Members store this, because a later
     /// session cannot work it out.
@@ -441,8 +447,7 @@ impl Reconciler {
     ) {
         let linked = self.wait_for & replicas.matching(|slot| slot.is_linked());
         let ready = listed_joiners(step, replicas, self.wait_for);
-        // Only an operator can decide to go on when an awaited replica is stale.
-        let all_usable = ready == self.wait_for && (self.wait_for & self.stale_awaited).is_empty();
+        let all_usable = ready == self.wait_for && !self.needs_operator();
         // A forced recovery writes off unreachable replicas only.
         if !(all_usable
             || recovery.is_requested() && (ready == linked || recovery.grace_expired(step.now)))

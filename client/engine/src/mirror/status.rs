@@ -51,8 +51,13 @@ pub fn wait_reason(
                 .iter()
                 .map(ToString::to_string)
                 .collect();
+            let remedy = if reconciler.needs_operator() {
+                "and need recover-volume --force even once it is back, because it may have missed writes to them"
+            } else {
+                "or recover-volume --force"
+            };
             let cause = format!(
-                "{blocked} regions wait for replica {} or recover-volume --force",
+                "{blocked} regions wait for replica {} {remedy}",
                 awaited.join(", ")
             );
             Reason::new(ReasonCode::RegionsBlocked, cause)

@@ -526,6 +526,53 @@ fn next_session_keeps_the_regions_blocked() {
     }
 }
 
+/// Everything loses power, and only replica 0 of two returns. Region 0 waits for replica 1.
+fn one_of_two_back() -> Rig {
+    let mut rig = Rig::new(2);
+    rig.write(7, 1);
+    rig.flush();
+    rig.write(7, 2);
+    for replica in &mut rig.replicas {
+        replica.cut_power();
+    }
+    rig.lose_silently(1);
+    rig.take_over();
+    rig.run(10_000);
+    assert_eq!(rig.raft.awaited, [replica_id(1)]);
+    rig
+}
+
+#[test]
+fn status_offers_the_awaited_replica_while_its_return_suffices() {
+    let mut rig = one_of_two_back();
+    let waits = rig.mirror.status().waits.unwrap();
+    assert!(waits.ends_with(" or recover-volume --force"), "{waits}");
+    rig.must_heal();
+}
+
+#[test]
+fn status_demands_a_forced_recovery_after_a_second_power_cut() {
+    let mut rig = one_of_two_back();
+    rig.replicas[0].cut_power();
+    rig.take_over();
+    rig.run(10_000);
+    let while_away = rig.mirror.status().waits.unwrap();
+
+    rig.up(1);
+    let read = rig.read(7);
+    rig.run(120_000);
+    assert_eq!((rig.got(read), rig.members()), (None, vec![0]));
+    let once_back = rig.mirror.status().waits.unwrap();
+
+    rig.recover();
+    rig.run(1_000);
+    assert_eq!(rig.got(read), Some(1));
+    rig.must_heal();
+    for waits in [while_away, once_back] {
+        assert!(waits.contains("need recover-volume --force"), "{waits}");
+    }
+}
+
 #[test]
 fn first_replicas_back_do_not_reconcile_what_the_others_may_hold() {
     let mut rig = first_back();
