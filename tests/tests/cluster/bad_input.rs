@@ -1159,7 +1159,7 @@ fn a_comparison_that_skips_replicas_reports_them_and_fails() {
     cluster.kill("node-2");
     says(
         &cluster.fails(&["verify-volume", VOLUME], 1),
-        &[VOLUME, "5 replicas could not be"],
+        &[VOLUME, "5 of its replicas could not be"],
     );
 }
 
