@@ -17,6 +17,7 @@ use std::sync::Arc;
 use node_metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
 use node_metadata::state::LibraryCommand;
 use node_metadata::state::api_tokens::ApiTokenCommand;
+use node_metadata::state::healing::HealingCommand;
 use node_metadata::{Answer, Command, Metadata, Proposal};
 use node_raft::core::{Committed, NotProposed, Output as RaftOutput, Persist, RaftCore};
 use proto_base::catalogue::{self, Catalogue};
@@ -619,6 +620,15 @@ impl ControlCore {
             _ => Vec::new(),
         };
         let outcome = match request {
+            // A maintenance open carries no verdict on the lease, and a remote session yields only
+            // to one (R3). An ordinary open ends the assignment, so the caretaker closes the volume
+            // and gets a new assignment.
+            Request::Lead(
+                id,
+                Command::Healing(HealingCommand::OpenForMaintenance { volume, gateway }),
+            ) if self.follows_expired_remote(now, volume, &gateway) => {
+                self.open(now, ticket, id, volume, gateway, false)
+            }
             Request::Lead(id, command) | Request::Forward(id, command) => {
                 self.propose(now, ticket, id, scoped(command))
             }
@@ -816,6 +826,17 @@ impl ControlCore {
                     .collect(),
             });
         Ok((VolumeId(id("volume", 0, 0)), mirrors.collect()))
+    }
+
+    /// Whether `gateway` is the caretaker of a volume whose remote session has lost its lease.
+    fn follows_expired_remote(&self, now: Now, volume: VolumeId, gateway: &str) -> bool {
+        self.machine.volumes().get(&volume).is_some_and(|known| {
+            let session = &known.session;
+            known.caretaker() == Some(gateway)
+                && session.is_remote()
+                && session.owner().is_some()
+                && self.leases.ended(volume, session, now.boot_ms)
+        })
     }
 
     /// Judges older leases and proposes in one step, so that no renewal comes between (see

@@ -114,3 +114,24 @@ fn a_large_discard_dirties_only_regions_that_hold_data() {
         },
     );
 }
+
+#[test]
+fn a_caretaker_resyncs_a_volume_that_a_dead_remote_gateway_left_open() {
+    scenario(Setup::for_snapshots(5), |w| {
+        w.open();
+        w.kill_node(2, false);
+        w.write(0, 0, 0, 8, true);
+        w.await_replies();
+        assert_eq!(w.in_sync().len(), 2);
+        w.kill_gateway(0);
+        w.want_nowhere();
+        w.start_node(2);
+        let is_resynced = |w: &mut World| w.in_sync().len() == 3;
+        assert!(
+            !w.run_until(REMOTE_LEASE_MS * MS - SECOND, is_resynced),
+            "the lease still runs"
+        );
+        assert!(w.run_until(30 * SECOND, is_resynced));
+        w.want_on(1, false);
+    });
+}
