@@ -138,6 +138,7 @@ pub struct VolumeSession {
     /// Completions held back until the lease is live.
     held: VecDeque<(u64, Ended)>,
     closed: Vec<Option<bool>>,
+    must_report_close: bool,
     stopped: bool,
     progress: Vec<Progress>,
     /// The time of the last step.
@@ -160,6 +161,7 @@ impl VolumeSession {
             offload: Offload::default(),
             stripe,
             closed: vec![None; mirrors.len()],
+            must_report_close: false,
             snapshots: Snapshots::new(mirrors.len()),
             origin: OriginUse::default(),
             zeroings: Zeroings::default(),
@@ -491,6 +493,12 @@ impl VolumeSession {
                 out.push(SessionOutput::Ended { id, ended });
             }
         }
+        // The owner drops a closed session, which would lose the replies that a group holds (S4).
+        if self.must_report_close && !self.snapshots.holds_replies() {
+            self.must_report_close = false;
+            let clean = self.closed.iter().all(|c| *c == Some(true));
+            out.push(SessionOutput::Closed { clean });
+        }
     }
 
     /// The status of each mirror, in stripe order.
@@ -665,10 +673,7 @@ impl VolumeSession {
                 }
                 Output::Closed { clean } => {
                     self.closed[mirror] = Some(clean);
-                    if self.closed.iter().all(Option::is_some) {
-                        let clean = self.closed.iter().all(|c| *c == Some(true));
-                        out.push(SessionOutput::Closed { clean });
-                    }
+                    self.must_report_close = self.closed.iter().all(Option::is_some);
                 }
                 Output::Log(event) => out.push(SessionOutput::Log { mirror, event }),
             }

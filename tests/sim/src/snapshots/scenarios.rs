@@ -191,6 +191,23 @@ impl World {
         }
     }
 
+    /// A gateway closes its volume while it holds a reply for the group's other owner (S4).
+    pub fn close_while_a_group_switches(&mut self) {
+        let volumes = self.open_two_volumes();
+        self.begin_snapshot(volumes.to_vec());
+        self.freeze(Party::Gateway(0));
+        self.run_for(SECOND);
+        self.freeze(Party::Gateway(1));
+        self.thaw(Party::Gateway(0));
+        self.run_for(SECOND);
+        self.read(0, 0, 0, 1);
+        self.close_session(0);
+        self.run_for(SECOND / 2);
+        assert!(!self.idle(), "the reply is still held");
+        self.thaw(Party::Gateway(1));
+        self.await_replies();
+    }
+
     /// A volume grows while its snapshot waits for the rest of its group, so the snapshot's layer
     /// gets a write beyond the snapshot's size. The next incremental backup must have that write.
     /// It needs backups and resizes.

@@ -33,6 +33,12 @@ fn a_snapshot_waits_for_the_writes_of_its_layer() {
 }
 
 #[test]
+fn a_close_answers_the_requests_that_a_group_holds() {
+    let counters = scenario(Setup::for_snapshots(1), World::close_while_a_group_switches);
+    assert_eq!(counters.unanswered, 0);
+}
+
+#[test]
 fn a_group_keeps_the_order_of_writes_across_gateways() {
     assert_eq!(
         scenario(Setup::for_snapshots(1), World::take_group_snapshots).grouped_snapshots,
