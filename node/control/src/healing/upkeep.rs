@@ -61,11 +61,16 @@ impl Caretakers {
             let first = (now_ms / TURN_MS) as usize * MAX_SESSIONS % doubtful.len();
             doubtful.rotate_left(first);
         }
+        // Only its owner closes a session, so one whose caretaker has died needs a successor.
+        let abandoned = all().filter(|volume| {
+            volume.is_in_maintenance() && !cluster.sessions.contains_key(&volume.id)
+        });
         let in_need = changing
             .into_iter()
             .chain(scrubbed)
             .chain(behind)
-            .chain(doubtful);
+            .chain(doubtful)
+            .chain(abandoned);
         let mut wanted = admit(
             cluster.view,
             in_need.filter(|volume| volume.export.is_none()).collect(),

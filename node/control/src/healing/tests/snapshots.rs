@@ -45,6 +45,40 @@ fn closed_volume_has_a_caretaker_until_its_catalogue_is_stored() {
 }
 
 #[test]
+fn session_of_a_dead_caretaker_is_replaced_and_closed() {
+    let (mut rig, volume) = pending();
+    rig.run(1);
+    for report in [Report::Sealed { version: 1 }, Report::Stored { version: 2 }] {
+        rig.ok(Command::Snapshots(SnapshotCommand::Report {
+            volume,
+            epoch: Epoch(2),
+            report,
+        }));
+    }
+    rig.heal(HealingCommand::SetCaretaker {
+        volume,
+        caretaker: None,
+    });
+    // A session that is only closing is not replaced.
+    for (wait_ms, caretaker) in [(1_000, None), (12_000, Some("g"))] {
+        rig.now_ms += wait_ms;
+        let view = rig.view();
+        let mut cluster = rig.cluster(&view);
+        cluster.sessions.clear();
+        for command in rig.scheduler.step(rig.now_ms, &cluster) {
+            rig.heal(command);
+        }
+        assert_eq!(rig.volume(volume).caretaker(), caretaker);
+    }
+    rig.heal(HealingCommand::OpenForMaintenance {
+        volume,
+        gateway: "g".into(),
+    });
+    rig.run(1);
+    assert_eq!(rig.volume(volume).session.owner(), None);
+}
+
+#[test]
 fn gateway_below_level_4_is_no_caretaker_of_a_catalogue() {
     let (mut rig, _) = pending();
     let view = rig.view();
