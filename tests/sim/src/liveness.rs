@@ -299,6 +299,14 @@ impl World {
         let Some(session) = self.operator.wanted().and_then(|g| self.session(g)) else {
             return false;
         };
+        // A gateway learns of a replica's fault only with its next request.
+        if self
+            .replicas
+            .iter()
+            .any(|r| r.is_faulted && r.core.is_some())
+        {
+            return false;
+        }
         session.core.status().iter().all(|m| {
             m.unsettled == 0
                 && m.waits.is_none()

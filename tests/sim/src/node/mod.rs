@@ -151,7 +151,7 @@ pub struct Replica {
     boot: u32,
     pub is_open: bool,
     /// Its core has faulted, and waits to be reopened.
-    is_faulted: bool,
+    pub is_faulted: bool,
     /// Its last core has flushed everything before it ended.
     has_stopped_cleanly: bool,
     /// Its core has failed to read a map page, and may be waiting to retry.
