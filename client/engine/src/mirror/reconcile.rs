@@ -65,6 +65,26 @@ impl FlushQueue {
     }
 }
 
+/// A wait for absent replicas during which the mirror lost its members. The session knows that
+/// those replicas missed no write to the blocked regions, which a restarted member cannot show (R8).
+#[derive(Debug, Default)]
+struct InterruptedWait {
+    regions: RegionSet,
+    replicas: Mask,
+}
+
+impl InterruptedWait {
+    /// The replicas that are known to have missed no write to any of the `blocked` regions.
+    fn current_in(&self, blocked: &RegionSet) -> Mask {
+        // A take-over that blocks nothing may still have suspect regions.
+        if !blocked.is_empty() && blocked.iter().all(|region| self.regions.contains(region)) {
+            self.replicas
+        } else {
+            Mask::EMPTY
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Reconciler {
     /// Regions to equalise.
@@ -87,6 +107,7 @@ pub struct Reconciler {
     /// Awaited replicas that were offline when a member restarted. They are stale for regions that
     /// are now suspect.
     stale_awaited: Mask,
+    interrupted: InterruptedWait,
     /// Formerly blocked regions, and the non-members that are repair sources for them.
     released: RegionSet,
     extra_sources: Mask,
@@ -124,6 +145,7 @@ impl Reconciler {
         if plan.is_forced {
             witnesses.force();
         }
+        let stale_awaited = plan.stale_awaited - self.interrupted.current_in(&plan.blocked);
         *self = Self {
             pending: plan.to_equalise,
             equalised: FlushQueue {
@@ -132,7 +154,7 @@ impl Reconciler {
             },
             blocked: plan.blocked,
             wait_for: plan.wait_for,
-            stale_awaited: plan.stale_awaited,
+            stale_awaited,
             witnesses,
             is_replayed,
             unreached: plan.unreached,
@@ -160,10 +182,17 @@ impl Reconciler {
         self.recent = recent;
     }
 
-    /// Every attach has ended. Only the record of failed writes survives, because no replica can
-    /// report them.
+    /// Every attach has ended. Only the records of failed writes and of the wait survive, because
+    /// no replica can report them.
     pub fn reset(&mut self) {
+        let mut regions = std::mem::take(&mut self.blocked);
+        // These have not been blocked throughout.
+        for region in self.released.iter().chain(self.witnesses.waiting().iter()) {
+            regions.remove(region);
+        }
+        let replicas = self.needed_replicas() - self.stale_awaited;
         *self = Self {
+            interrupted: InterruptedWait { regions, replicas },
             undefined: std::mem::take(&mut self.undefined),
             ..Self::default()
         };

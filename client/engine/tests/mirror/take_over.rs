@@ -551,6 +551,41 @@ fn status_offers_the_awaited_replica_while_its_return_suffices() {
 }
 
 #[test]
+fn session_that_outlives_a_second_power_cut_takes_the_awaited_data() {
+    let mut rig = orphan(2);
+    rig.run(10_000);
+    for _ in 0..2 {
+        rig.cut_power(&[0, 1]);
+        rig.run(10_000);
+    }
+    let read = rig.read(7);
+    rig.run(1_000);
+    assert_eq!(rig.got(read), None);
+    rig.up(2);
+    rig.run(5_000);
+    assert_eq!(rig.got(read), Some(2));
+    rig.must_heal();
+}
+
+#[test]
+fn awaited_replica_does_not_undo_a_write_from_before_a_second_power_cut() {
+    let mut rig = orphan(2);
+    rig.run(10_000);
+    let write = rig.write_durably(600, 3);
+    assert!(rig.is_done(write));
+    rig.cut_power(&[0, 1]);
+    rig.run(10_000);
+    rig.up(2);
+    let read = rig.read(600);
+    rig.run(10_000);
+    assert_eq!(rig.got(read), None);
+    rig.recover();
+    rig.run(1_000);
+    assert_eq!(rig.got(read), Some(3));
+    rig.must_heal();
+}
+
+#[test]
 fn status_demands_a_forced_recovery_after_a_second_power_cut() {
     let mut rig = one_of_two_back();
     rig.replicas[0].cut_power();
