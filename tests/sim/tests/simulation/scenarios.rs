@@ -239,6 +239,45 @@ fn a_region_stays_blocked_in_the_next_session() {
 }
 
 #[test]
+fn a_second_power_cut_under_blocked_regions_needs_no_forced_recovery() {
+    let is_blocked =
+        |w: &mut World| w.takes_requests(1) && w.in_sync() == [0] && w.status(1).unsettled > 0;
+    let story = |w: &mut World| {
+        w.open();
+        fill(w, 320);
+        w.write(0, 0, 10, 8, false);
+        w.write(1, 0, 300, 8, false);
+        w.await_replies();
+        w.kill_gateway(0);
+        for node in 0..3 {
+            w.kill_node(node, true);
+        }
+        // Node 0 and the two witnesses form a quorum.
+        start(w, 0);
+        w.want_on(1, true);
+        w.until("regions are blocked", is_blocked);
+        w.read(1, 1, 10, 8);
+        // Node 0 stores the new set, so it can no longer vouch for the others after a restart.
+        w.run_for(SECOND);
+        w.kill_node(0, true);
+        start(w, 0);
+        w.until("the mirror reopens", |w| !is_blocked(w));
+        w.until("regions are blocked again", is_blocked);
+        assert!(!w.idle(), "a suspect region is not read");
+        start(w, 1);
+        start(w, 2);
+        w.until("the mirror has healed", |w| w.in_sync() == [0, 1, 2]);
+        w.await_replies();
+    };
+    for seed in 1..=4 {
+        for setup in [Setup::quiet(seed), Setup::quiet(seed).with_only_layout_7()] {
+            let outcome = run_scenario(setup, story).unwrap_or_else(|failure| panic!("{failure}"));
+            assert_eq!(outcome.counters.recovers, 0, "seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn awaited_replicas_do_not_overwrite_writes_made_after_they_left() {
     for same_session in [true, false] {
         let outcome = scenario(|w| w.read_write_that_awaited_replicas_missed(same_session));
