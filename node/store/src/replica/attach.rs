@@ -350,6 +350,11 @@ impl Attaches {
         }
     }
 
+    /// An unlisted loss has made regions suspect, to which an awaited replica may have missed writes.
+    pub(super) fn loss_listed(&mut self) {
+        self.accounted = false;
+    }
+
     /// A gateway has stored the in-sync set, and claims that all losses are `accounted` for.
     pub(super) fn set_stored(&mut self, accounted: bool, is_any_suspect: bool) {
         self.newly_suspect &= is_any_suspect;

@@ -106,6 +106,7 @@ impl ReplicaCore {
             self.dirty
                 .mark_suspect(regions.filter(|it| self.superblock.deferred.contains(*it)));
             self.deferral.end_unlisted_loss();
+            self.attaches.loss_listed();
             is_ready = self.dirty.marks_stored_or_wait(Waiter::Op(state.id));
         }
         let next = if is_ready {

@@ -64,6 +64,19 @@ fn an_older_gateway_sees_an_unlisted_loss_as_suspect_regions() {
 }
 
 #[test]
+fn listing_a_loss_withdraws_the_claim_that_losses_are_accounted_for() {
+    let mut rig = deferring();
+    lose_power(&mut rig);
+    rig.done(Request::StoreSet {
+        set: Default::default(),
+        accounted: true,
+    });
+    assert!(rig.attach(3, 1).accounted);
+    assert_eq!(rig.regions().1, 0b11);
+    assert!(!rig.attach(4, 1).accounted);
+}
+
+#[test]
 fn a_write_outside_the_deferred_extents_waits_for_its_dirty_bit() {
     let mut rig = deferring();
     let tag = rig.send(write(600, 1, 2));
