@@ -493,8 +493,8 @@ impl VolumeSession {
                 out.push(SessionOutput::Ended { id, ended });
             }
         }
-        // The owner drops a closed session, which would lose the replies that a group holds (S4).
-        if self.must_report_close && !self.snapshots.holds_replies() {
+        // The owner drops a closed session, so its last replies come first.
+        if self.must_report_close {
             self.must_report_close = false;
             let clean = self.closed.iter().all(|c| *c == Some(true));
             out.push(SessionOutput::Closed { clean });
@@ -673,7 +673,10 @@ impl VolumeSession {
                 }
                 Output::Closed { clean } => {
                     self.closed[mirror] = Some(clean);
-                    self.must_report_close = self.closed.iter().all(Option::is_some);
+                    if self.closed.iter().all(Option::is_some) {
+                        self.snapshots.on_closed();
+                        self.must_report_close = true;
+                    }
                 }
                 Output::Log(event) => out.push(SessionOutput::Log { mirror, event }),
             }

@@ -133,6 +133,13 @@ impl Snapshots {
         }
     }
 
+    /// Every mirror has closed. Held replies may leave only if the group's attempt fails (S4).
+    pub fn on_closed(&mut self) {
+        if matches!(self.stage, Stage::Holding { .. }) {
+            self.fail(Failure::SessionEnded, false);
+        }
+    }
+
     /// A mirror has lost acknowledged writes.
     pub fn on_data_loss(&mut self) {
         self.fail(Failure::CacheLost, false);

@@ -201,11 +201,12 @@ impl World {
         self.thaw(Party::Gateway(0));
         self.run_for(SECOND);
         self.read(0, 0, 0, 1);
+        self.run_for(SECOND / 4);
+        assert!(!self.idle(), "the reply is held");
         self.close_session(0);
-        self.run_for(SECOND / 2);
-        assert!(!self.idle(), "the reply is still held");
+        self.run_for(SECOND / 4);
+        assert!(self.idle(), "the close does not wait for the group");
         self.thaw(Party::Gateway(1));
-        self.await_replies();
     }
 
     /// A volume grows while its snapshot waits for the rest of its group, so the snapshot's layer
