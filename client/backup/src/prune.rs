@@ -58,7 +58,9 @@ struct Survey {
     published: Vec<BackupId>,
     /// Deleted backups whose data must stay.
     held: Vec<BackupId>,
-    /// Backups that a running job holds, and whose markers are gone. Their data is unknown.
+    /// Backups that a running job holds.
+    parents: BTreeSet<BackupId>,
+    /// Those of them that are deleted, and whose markers or trees are gone. Their data is unknown.
     unknown: Vec<BackupId>,
     /// Ended jobs for whose tombstones the store had no room.
     unwritten: Vec<BackupId>,
@@ -70,6 +72,17 @@ struct Survey {
     damaged: Vec<PackId>,
     /// The markers, tombstones and claims.
     names: BTreeSet<Name>,
+}
+
+impl Survey {
+    /// The result of a run that deletes nothing until a job has ended (B3).
+    fn postponed(self) -> Pruned {
+        let held: BTreeSet<BackupId> = self.held.into_iter().chain(self.unknown).collect();
+        Pruned {
+            held_backups: held.into_iter().collect(),
+            ..Pruned::default()
+        }
+    }
 }
 
 /// What the trees of the published and the held backups need.
@@ -138,16 +151,16 @@ impl Repository {
         Box::pin(async move {
             let mut survey = self.survey(cluster, coordinator).await?;
             if !survey.unknown.is_empty() {
-                return Ok(Pruned {
-                    held_backups: [survey.held, survey.unknown].concat(),
-                    ..Pruned::default()
-                });
+                return Ok(survey.postponed());
             }
             let blobs = Blobs::new(self, cluster);
             let Marks {
                 usage,
                 damaged_markers: mut damaged_objects,
             } = self.mark(&blobs, &mut survey).await?;
+            if !survey.unknown.is_empty() {
+                return Ok(survey.postponed());
+            }
             self.confirm_unused(cluster, &survey, &usage).await?;
             let lost = survey.inventory.take_lost(&blobs).await?;
             if !lost.is_empty() {
@@ -381,7 +394,6 @@ impl Repository {
         // A full store refuses renewals, and a clock may jump ahead.
         let needed_holds = coordinator.reader_holds().await?;
         let mut held = BTreeSet::new();
-        let mut parents = BTreeSet::new();
         let mut store_unix_ms = None;
         for (name, object) in self.proven_objects(HOLDS, cluster, Proof::Required).await? {
             if let Name::LockPointer(id) = name
@@ -417,7 +429,7 @@ impl Repository {
                 Name::Hold(id, holder) if !ended_holds.contains(&name) => {
                     held.insert(id);
                     if matches!(holder, Holder::Job(job) if job != id) {
-                        parents.insert(id);
+                        survey.parents.insert(id);
                     }
                 }
                 _ => {}
@@ -447,8 +459,10 @@ impl Repository {
                 names.insert(Name::Marker(id));
             }
         }
-        survey.unknown = parents
-            .into_iter()
+        survey.unknown = survey
+            .parents
+            .iter()
+            .copied()
             .filter(|&id| has_ended(id) && !names.contains(&Name::Marker(id)))
             .collect();
         // A newer pruning job may have removed holds before they were listed.
@@ -512,6 +526,8 @@ impl Repository {
         let Survey {
             published,
             held,
+            parents,
+            unknown,
             inventory,
             ..
         } = survey;
@@ -556,6 +572,11 @@ impl Repository {
                 Ok::<(), Error>(())
             };
             match walked.await {
+                // A late upload can bring back the marker of a pruned backup, and a job writes its
+                // hold before it sees the tombstone (B5). This is therefore no proof of damage.
+                Err(error) if error.is_damage() && !is_published && parents.contains(&id) => {
+                    unknown.push(id)
+                }
                 Err(error) if !planted!(ReadErrorIgnored) => {
                     let Some(object) = error.damaged_object().map(str::to_owned) else {
                         return Err(error);

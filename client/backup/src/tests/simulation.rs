@@ -617,6 +617,11 @@ fn random_jobs_lose_no_backup_and_leak_no_pack() {
 }
 
 #[test]
+fn a_late_marker_of_a_pruned_backup_is_no_damage() {
+    assert!(run_seed(75, simulate) > 0);
+}
+
+#[test]
 fn seeds_detect_planted_faults() {
     use Fault::*;
     // Each search starts at a seed that detects the fault, to save time.
