@@ -7,6 +7,7 @@ use node_metadata::state::healing::HealingCommand;
 use proto_base::id::VolumeId;
 use proto_base::limits::LEASE_MS;
 use proto_cluster::cluster::*;
+use proto_cluster::level::FeatureLevel;
 use proto_cluster::wall_clock;
 use proto_placement::observed::{ObservedCluster, Presence, volumes};
 
@@ -61,9 +62,9 @@ impl Caretakers {
             let first = (now_ms / TURN_MS) as usize * MAX_SESSIONS % doubtful.len();
             doubtful.rotate_left(first);
         }
-        // Only its owner closes a session, so one whose caretaker has died needs a successor.
+        // Only its owner closes a session, so one whose gateway has died needs a successor.
         let abandoned = all().filter(|volume| {
-            volume.is_in_maintenance() && !cluster.sessions.contains_key(&volume.id)
+            is_held_by_gateway(cluster.view, volume) && !cluster.sessions.contains_key(&volume.id)
         });
         let in_need = changing
             .into_iter()
@@ -107,6 +108,16 @@ impl Caretakers {
             }
         }
     }
+}
+
+/// Whether the open session is known to be a gateway's. A library client that was only paused keeps
+/// its session, and below level 4 it uses a gateway's name.
+fn is_held_by_gateway(view: &ClusterView, volume: &VolumeInfo) -> bool {
+    volume.is_in_maintenance()
+        || (view.feature_level >= FeatureLevel::LIBRARY_SESSIONS
+            && volume.session.owner().is_some()
+            && volume.session.library_client().is_none()
+            && volume.borrower().is_none())
 }
 
 /// The first of the volumes that `limit` sessions have room for.

@@ -198,6 +198,17 @@ impl Rig {
         Ok(())
     }
 
+    /// Runs the scheduler once, after a time in which no session has renewed its lease.
+    fn step_without_renewals(&mut self, wait_ms: u64) {
+        self.now_ms += wait_ms;
+        let view = self.view();
+        let mut cluster = self.cluster(&view);
+        cluster.sessions.clear();
+        for command in self.scheduler.step(self.now_ms, &cluster) {
+            self.heal(command);
+        }
+    }
+
     /// Runs the scheduler, the nodes and the gateway once a second.
     fn run(&mut self, seconds: u64) {
         for _ in 0..seconds {

@@ -61,13 +61,7 @@ fn session_of_a_dead_caretaker_is_replaced_and_closed() {
     });
     // A session that is only closing is not replaced.
     for (wait_ms, caretaker) in [(1_000, None), (12_000, Some("g"))] {
-        rig.now_ms += wait_ms;
-        let view = rig.view();
-        let mut cluster = rig.cluster(&view);
-        cluster.sessions.clear();
-        for command in rig.scheduler.step(rig.now_ms, &cluster) {
-            rig.heal(command);
-        }
+        rig.step_without_renewals(wait_ms);
         assert_eq!(rig.volume(volume).caretaker(), caretaker);
     }
     rig.heal(HealingCommand::OpenForMaintenance {

@@ -31,6 +31,27 @@ fn an_unexported_volume_is_opened_only_while_it_needs_work() {
 }
 
 #[test]
+fn silent_session_of_an_unexported_volume_is_replaced_only_if_it_is_a_gateways() {
+    for (has_library_sessions, caretaker) in [(false, None), (true, Some("g"))] {
+        let mut rig = Rig::new(3);
+        if has_library_sessions {
+            rig.ok(Command::RaiseFeatureLevel {
+                level: FeatureLevel::LIBRARY_SESSIONS,
+            });
+        }
+        let volume = rig.create("tank", 1, 3, 3);
+        rig.ok(Command::ExportVolume {
+            volume,
+            gateway: None,
+        });
+        for (wait_ms, caretaker) in [(1_000, None), (12_000, caretaker)] {
+            rig.step_without_renewals(wait_ms);
+            assert_eq!(rig.volume(volume).caretaker(), caretaker);
+        }
+    }
+}
+
+#[test]
 fn a_maintenance_session_yields_to_every_other_use() {
     let maintained = || {
         let (mut rig, volume) = unexported();
