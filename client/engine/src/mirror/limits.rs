@@ -24,7 +24,7 @@ pub(super) const MAX_DEMANDED_EXTENTS: usize = 2;
 pub(super) const MAX_PARTIAL_REGIONS: usize = 1 << 16;
 /// A request unanswered for this long faults the replica, even if its node still answers pings.
 pub const REQUEST_TIMEOUT_MS: u64 = 8_000;
-/// The timeout for requests that wait for a disk cache flush.
+/// The timeout for requests that wait for a disk cache flush, or in a queue that advances.
 pub const FLUSH_TIMEOUT_MS: u64 = 30_000;
 /// Acknowledged, unflushed bytes at which the mirror starts a flush by itself (R9).
 pub const MAX_UNFLUSHED_BYTES: u64 = 8 << 20;

@@ -352,6 +352,42 @@ fn hedged_read_still_counts_against_the_slow_replica() {
     assert!(reads.iter().all(|read| rig.got(*read) == Some(0)));
 }
 
+/// Queues reads on the `slow` replicas, of which the `working` ones answer one every 3 s. Returns
+/// the replicas that have timed out after `ms`.
+fn timed_out_under_load(slow: &[usize], working: &[usize], ms: u64) -> Vec<usize> {
+    let mut rig = Rig::new(3);
+    for slot in slow {
+        rig.hold(*slot, Kind::Read);
+    }
+    for n in 0..60 {
+        rig.read(n * 5);
+    }
+    for _ in 0..ms / 3_000 {
+        rig.run(3_000);
+        for slot in working {
+            if rig.has_held(*slot, Kind::Read) {
+                rig.let_one_go(*slot, Kind::Read);
+            }
+        }
+    }
+    (0..3)
+        .filter(|slot| rig.was_lost(*slot, FaultReason::TimedOut))
+        .collect()
+}
+
+#[test]
+fn reads_that_overload_every_disk_get_the_flush_timeout() {
+    let all = [0, 1, 2];
+    assert!(timed_out_under_load(&all, &all, 27_000).is_empty());
+    assert!(!timed_out_under_load(&all, &all, 33_000).is_empty());
+}
+
+#[test]
+fn overload_excuses_neither_a_hung_disk_nor_the_only_slow_one() {
+    assert_eq!(timed_out_under_load(&[0, 1, 2], &[1, 2], 9_000), [0]);
+    assert_eq!(timed_out_under_load(&[0], &[0], 9_000), [0]);
+}
+
 #[test]
 fn busy_last_replica_is_retried_for_minutes() {
     let mut rig = Rig::new(1);

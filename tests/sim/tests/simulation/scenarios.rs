@@ -819,6 +819,37 @@ fn reads_do_not_wait_for_a_slow_disk() {
 }
 
 #[test]
+fn reads_that_overload_every_disk_evict_no_replica() {
+    scenario(|w| {
+        w.open();
+        fill(w, 512);
+        w.run_for(60 * SECOND);
+        let lost = w.counters.lost;
+        // Most reads now take up to 2 s, and a few up to 21 s.
+        for node in 0..3 {
+            w.nodes[node].faults.slow = 7_000;
+        }
+        let mut asked = [w.now(); 12];
+        let mut longest = 0;
+        for _ in 0..600 {
+            for (client, asked) in asked.iter_mut().enumerate() {
+                if w.client_is_idle(client) {
+                    longest = longest.max(w.now() - *asked);
+                    *asked = w.now();
+                    w.read(client, 0, client as u64 * 32, 1);
+                }
+            }
+            w.run_for(100 * MS);
+        }
+        assert!(longest > 9 * SECOND, "the longest read took {longest} us");
+        assert_eq!(w.counters.lost, lost);
+        for node in 0..3 {
+            w.nodes[node].faults.slow = 0;
+        }
+    });
+}
+
+#[test]
 fn a_disk_that_is_somewhat_slower_is_read_now_and_then() {
     scenario(|w| {
         w.open();

@@ -3,13 +3,14 @@
 
 use proto_base::id::{AttachId, FlushNo, RegionIndex};
 use proto_base::mutant::{self, Mutant};
-use proto_frame::frame::{AttachInfo, CleanEntry, RecentBlocks};
+use proto_frame::frame::{AttachInfo, CleanEntry, RecentBlocks, Reply};
 
 use super::in_flight::Sent;
 use super::join::{Absence, Backlog, Divergence, Join, JoinStage};
 use super::listing::{Listing, RegionLists};
 use crate::mirror::block_mask::BlockMask;
 use crate::mirror::layers::Stored;
+use crate::mirror::limits::REQUEST_TIMEOUT_MS;
 use crate::mirror::region_set::RegionSet;
 
 /// A link that is slow but working delivers a reply at least this often.
@@ -41,6 +42,8 @@ pub struct Attach {
     last_reply_at: u64,
     /// When the newest answered request was sent.
     answered_up_to: u64,
+    /// Until when the last slow read that it answered shows that its disk works.
+    busy_until: u64,
     listing: Option<Listing>,
     /// The replica has layout 7, and has not answered `ListRecent` yet.
     owes_recent: bool,
@@ -71,6 +74,7 @@ impl Attach {
             flushed: FlushNo(0),
             last_reply_at: now,
             answered_up_to: 0,
+            busy_until: 0,
             listing: None,
             owes_recent: false,
             recent_blocks: None,
@@ -344,9 +348,18 @@ impl Attach {
         self.last_answered = self.last_answered.max(tag);
     }
 
-    pub(super) fn on_progress(&mut self, now: u64, answered: &Sent) {
+    pub(super) fn on_progress(&mut self, now: u64, answered: &Sent, reply: &Reply) {
         self.last_reply_at = now;
         self.answered_up_to = self.answered_up_to.max(answered.at);
+        if answered.is_slow_read(now) && !matches!(reply, Reply::Failed { .. }) {
+            self.busy_until = now + REQUEST_TIMEOUT_MS;
+        }
+    }
+
+    /// Whether its disk works through a long queue. A quick reply does not count, because holes
+    /// and cached blocks can be read from a hung disk too.
+    pub(super) fn is_busy(&self, now: u64) -> bool {
+        now < self.busy_until
     }
 
     /// Whether `sent` may only be queued on a slow link: replies keep arriving, and none is for a

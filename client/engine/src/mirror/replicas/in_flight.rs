@@ -11,6 +11,8 @@ use crate::mirror::types::Congestion;
 
 /// A request in flight for this long at disconnect counts as hung.
 const HUNG_MS: u64 = 1_000;
+/// A sound disk takes this long for a read only if it has a long queue.
+const SLOW_READ_MS: u64 = 1_000;
 /// A request in flight for this long has stalled the volume. This is below every node timeout.
 const STALLED_MS: u64 = 150;
 
@@ -67,6 +69,10 @@ impl Sent {
         } else {
             now.saturating_sub(self.at + self.waited_ms)
         }
+    }
+
+    pub(super) fn is_slow_read(&self, now: u64) -> bool {
+        self.kind == Kind::Read && self.age_ms(now) >= SLOW_READ_MS
     }
 
     fn on_congestion(&mut self, now: u64, congestion: Congestion) {
@@ -259,6 +265,12 @@ impl InFlight {
         self.sent
             .values()
             .any(|sent| sent.slot == slot && sent.age_ms(now) >= STALLED_MS)
+    }
+
+    pub fn has_slow_read(&self, now: u64, slot: usize) -> bool {
+        self.sent
+            .values()
+            .any(|sent| sent.slot == slot && sent.is_slow_read(now))
     }
 
     pub fn has_hung_request(&self, now: u64, slot: usize) -> bool {

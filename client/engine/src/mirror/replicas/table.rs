@@ -238,7 +238,7 @@ impl Replicas {
             self.fault(slot, FaultReason::Nonsense);
             return None;
         }
-        current.on_progress(now, &sent);
+        current.on_progress(now, &sent, reply);
         if sent.purpose == Purpose::Grow {
             self.in_flight.restart(now, slot);
         }
@@ -276,6 +276,7 @@ impl Replicas {
             .matching(|sent| sent.purpose == Purpose::Grow)
             .map(|sent| sent.slot)
             .collect();
+        let excused = growing | self.overloaded(now);
         let is_old =
             |sent: &Sent| sent.age_ms(now) > timeout_ms(sent).min(limits::FLUSH_TIMEOUT_MS);
         for sent in self.in_flight.matching(is_old) {
@@ -284,12 +285,24 @@ impl Replicas {
                     .attach()
                     .is_some_and(|attach| attach.is_queued(now, sent))
             };
-            let is_queued = || growing.contains(sent.slot) || is_behind();
+            let is_queued = || excused.contains(sent.slot) || is_behind();
             let age = sent.age_ms(now);
             let expired = age > timeout_ms(sent) && !is_queued() || age > limits::FLUSH_TIMEOUT_MS;
             if expired && !self.faults.iter().any(|(slot, _)| *slot == sent.slot) {
                 self.faults.push_back((sent.slot, FaultReason::TimedOut));
             }
+        }
+    }
+
+    /// The replicas with a busy disk, if reads are slow on all in-sync replicas. Evicting one would
+    /// add its reads to the other queues, which would then time out too.
+    fn overloaded(&self, now: u64) -> Mask {
+        let busy = self.matching(|slot| slot.attach().is_some_and(|it| it.is_busy(now)));
+        let is_loaded = |slot| busy.contains(slot) || self.in_flight.has_slow_read(now, slot);
+        if !busy.is_empty() && self.matching(Slot::is_member).iter().all(is_loaded) {
+            busy
+        } else {
+            Mask::EMPTY
         }
     }
 
