@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use node_metadata::state::healing::HealingCommand;
-use proto_base::id::VolumeId;
+use proto_base::id::{Epoch, VolumeId};
 use proto_base::limits::LEASE_MS;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
@@ -26,8 +26,8 @@ const TURN_MS: u64 = 30_000;
 #[derive(Debug, Default)]
 pub(super) struct Caretakers {
     /// Since when each volume that needs a session has had none, or had none since its last
-    /// assignment.
-    unserved_since: BTreeMap<VolumeId, u64>,
+    /// assignment. The time starts again in each epoch, because a new session has yet to renew.
+    unserved_since: BTreeMap<VolumeId, (Epoch, u64)>,
 }
 
 impl Caretakers {
@@ -88,7 +88,11 @@ impl Caretakers {
                     caretaker: None,
                 }));
             } else if !cluster.sessions.contains_key(&volume.id) {
-                let since = self.unserved_since.entry(volume.id).or_insert(now_ms);
+                let fresh = (volume.session.epoch, now_ms);
+                let (epoch, since) = self.unserved_since.entry(volume.id).or_insert(fresh);
+                if *epoch != volume.session.epoch {
+                    (*epoch, *since) = fresh;
+                }
                 let is_free = volume.caretaker().is_none() && volume.session.owner().is_none();
                 if let Some(gateway) = next_gateway(cluster, volume)
                     && (is_free || now_ms >= *since + UNSERVED_MS)

@@ -44,7 +44,10 @@ fn silent_session_of_an_unexported_volume_is_replaced_only_if_it_is_a_gateways()
             volume,
             gateway: None,
         });
-        for (wait_ms, caretaker) in [(1_000, None), (12_000, caretaker)] {
+        rig.step_without_renewals(1_000);
+        // A new session does not inherit the silence of the last one.
+        rig.open(volume);
+        for (wait_ms, caretaker) in [(12_000, None), (12_000, caretaker)] {
             rig.step_without_renewals(wait_ms);
             assert_eq!(rig.volume(volume).caretaker(), caretaker);
         }
