@@ -480,11 +480,29 @@ impl Run {
         Ok(())
     }
 
+    /// Waits until every node accepts connections. Before that, the status may predate the cut.
+    async fn booted(&mut self) -> Result<()> {
+        let until = Instant::now() + TIMEOUT;
+        for machine in 0..NODES as usize {
+            while !self.setup.machines[machine].is_listening().await {
+                self.check()?;
+                ensure!(
+                    Instant::now() < until,
+                    "node-{} did not start within {TIMEOUT:?}",
+                    machine + 1
+                );
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Waits for the resync and checks every byte.
     async fn recovered(&mut self) -> Result<()> {
         let began = Instant::now();
         // A light load leaves the machines CPU time for the resync.
         self.load.set_active(DEPTH / 3);
+        self.booted().await?;
         self.in_sync().await?;
         // The first flush after a loss fails to report it. Later flushes must succeed.
         let mut heard = false;

@@ -174,6 +174,13 @@ impl Machine {
         format!("10.99.0.1{}", self.number)
     }
 
+    /// Whether its node accepts control connections.
+    pub async fn is_listening(&self) -> bool {
+        let connect = tokio::net::TcpStream::connect((self.address(), 7400));
+        let outcome = tokio::time::timeout(std::time::Duration::from_secs(1), connect).await;
+        matches!(outcome, Ok(Ok(_)))
+    }
+
     fn disk(&self) -> PathBuf {
         self.dir.join(format!("{}.img", self.name()))
     }
