@@ -97,11 +97,12 @@ long_test() {
         api) can "$1" curl venv && step "$1" api ;;
         aws) can "$1" tofu && step "$1" deploy/check aws ;;
         lvm) can_boot_debian "$1" faketime && step "$1" with_program tests/vm/lvm --long ;;
+        remote-backup | read-scaling) can_boot_debian "$1" jq faketime && step "$1" with_program "tests/vm/$1" ;;
         disks)
             provide smartctl:smartmontools
             can_boot_debian "$1" smartctl && step "$1" with_program tests/vm/disks
             ;;
-        healing | snapshots | multipath | second-gateway | remote-backup | read-scaling)
+        healing | snapshots | multipath | second-gateway)
             can_boot_debian "$1" jq && step "$1" with_program "tests/vm/$1"
             ;;
         bootstrap | shutdown)

@@ -54,7 +54,8 @@ format() {
     cluster create-volume "$name" --size 80G --encrypt --key-file key
     device=$(connect "$name")
     before=$(sent_bytes)
-    took=$(seconds mkfs.ext4 -q "$device")
+    # The goals leave no time for the 2 MiB of the orphan file, which Debian 13 adds by default.
+    took=$(seconds mkfs.ext4 -q -O ^orphan_file "$device")
     record "mkfs at $1 Mbit/s, $((($(sent_bytes) - before) / 1000)) kB sent, in seconds" "$took" "< $(($1 == 1 ? 60 : 25))"
     mkdir -p /mnt/backup
     if [ "$1" = 3 ]; then mount "$device" /mnt/backup; else cluster disconnect-volume "$name"; fi
