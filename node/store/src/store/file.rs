@@ -853,9 +853,15 @@ fn write_durably(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let at = offset + done as u64;
         match rustix::io::retry_on_intr(|| {
             rustix::io::pwritev2(file, &rest, at, ReadWriteFlags::DSYNC)
-        })? {
-            0 => return Err(io::ErrorKind::WriteZero.into()),
-            n => done += n,
+        }) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(n) => done += n,
+            // qemu-user, which runs containers of other architectures, lacks this call.
+            Err(rustix::io::Errno::NOSYS | rustix::io::Errno::OPNOTSUPP) => {
+                file.write_all_at(&bytes[done..], at)?;
+                return file.sync_data();
+            }
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(())
