@@ -32,7 +32,7 @@ replica_of_a_dead_disk_is_rebuilt_without_a_command() {
     write_data
     await prints 'physical volume .* is missing' cluster status
     # LVM creates nothing in a volume group that lacks a disk, until the operator drops that disk.
-    vgreduce --removemissing --force b
+    drop_missing_disk b
     # The replica may keep its pool's name, because an empty disk takes over the dead one's number.
     await has_one_replica_in b
     recovers

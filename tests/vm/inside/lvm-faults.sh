@@ -128,6 +128,18 @@ pull_disk() {
     check_data
 }
 
+# has_closed_partial_volumes GROUP
+has_closed_partial_volumes() {
+    local open
+    open=$(lv_field lv_device_open "$1" --binary -S lv_health_status=partial) && [[ $open = *0* && $open != *1* ]]
+}
+
+# drop_missing_disk GROUP: `status` can name the disk up to one round of maintenance before the node closes its replica.
+drop_missing_disk() {
+    await has_closed_partial_volumes "$1"
+    vgreduce --removemissing --force "$1"
+}
+
 missing_disk_costs_only_its_replica() {
     pull_disk b2
     echo 1 >/sys/bus/pci/rescan
@@ -135,7 +147,7 @@ missing_disk_costs_only_its_replica() {
 
     # The second disk comes back blank, as a replacement.
     pull_disk b3
-    vgreduce --removemissing --force b
+    drop_missing_disk b
     echo 1 >/sys/bus/pci/rescan
     await disk b3
     wipefs -a "$(disk b3)"
