@@ -129,8 +129,8 @@ long_test() {
         kubernetes)
             provide socat:socat containerd:containerd runc:runc etcd:etcd-server zstd:zstd
             provide_helm
-            can_boot_debian "$1" sidecars history kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat &&
-                step "$1" with_program tests/vm/kubernetes
+            can_boot_debian "$1" sidecars history kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat \
+                faketime && step "$1" with_program tests/vm/kubernetes
             ;;
         kubernetes-members)
             provide containerd:containerd runc:runc etcd:etcd-server busybox:busybox-static

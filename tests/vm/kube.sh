@@ -88,7 +88,7 @@ add_workers() {
 }
 
 control_plane_starts() {
-    local token certificate=$dir/certs/apiserver.crt
+    local token grace certificate=$dir/certs/apiserver.crt
     ip link set lo up
     ip address add $API_SERVER/32 dev br0
     token=$(openssl rand -hex 16)
@@ -108,8 +108,11 @@ control_plane_starts() {
     kubectl config set-context test --cluster test --user admin
     kubectl config use-context test
     await kubectl get --raw /readyz
+    # The default of 50 s, by the workers' clocks.
+    grace=$(jq -n "50 / ${CLOCK_RATE:-1} | round")s
     kube-controller-manager --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 --root-ca-file "$certificate" \
-        --service-account-private-key-file "$dir/accounts.key" --flex-volume-plugin-dir "$dir/flex" >"$dir/manager.log" 2>&1 &
+        --service-account-private-key-file "$dir/accounts.key" --flex-volume-plugin-dir "$dir/flex" \
+        --node-monitor-grace-period "$grace" >"$dir/manager.log" 2>&1 &
     kube-scheduler --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 >"$dir/scheduler.log" 2>&1 &
 }
 

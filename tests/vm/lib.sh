@@ -138,6 +138,10 @@ add_package() {
     done
 }
 
+# How far slowed clocks are behind the host's. A guest that starts later must agree with those that are running.
+clock_lag_s() { awk "BEGIN { print int($SECONDS * (1 - ${CLOCK_RATE:-1})) }"; }
+guests_time() { echo $(($(date +%s) - $(clock_lag_s))); }
+
 power_on() {
     local name=$1 number=${guest_number[$1]} disk serial disks=()
     for disk in ${guest_disks[$name]}; do
@@ -151,7 +155,8 @@ power_on() {
     done
     # A test sets CLOCK_RATE to slow its guests' clocks down. `faketime` would fork, so qemu gets only its library.
     local clock=()
-    [ -z "${CLOCK_RATE-}" ] || clock=("LD_PRELOAD=$(faketime -m -f +0 printenv LD_PRELOAD)" "FAKETIME=+0 x$CLOCK_RATE")
+    [ -z "${CLOCK_RATE-}" ] ||
+        clock=("LD_PRELOAD=$(faketime -m -f +0 printenv LD_PRELOAD)" "FAKETIME=-$(clock_lag_s) x$CLOCK_RATE")
     # With randomised addresses (no norandmaps), qemu translates every program again each time that it runs.
     # qemu 7.2 can corrupt EFLAGS in cmpxchg16b (cx16), which crashes the guest in its slab allocator.
     env "${clock[@]}" qemu-system-x86_64 -accel tcg,tb-size=512 -cpu Nehalem,+rdrand,+pclmulqdq,+aes,-cx16 \
@@ -231,9 +236,9 @@ await_boot() {
 # A guest that boots on a busy host may misjudge the frequency of its TSC many times over. The HPET is slower, but right.
 correct_clock() {
     local ahead_s
-    ahead_s=$(($(on "$1" date +%s </dev/null) - $(date +%s)))
+    ahead_s=$(($(on "$1" date +%s </dev/null) - $(guests_time)))
     [ "${ahead_s#-}" -gt 30 ] || return 0
-    on "$1" "echo hpet >/sys/devices/system/clocksource/clocksource0/current_clocksource; date -s @$(date +%s)" </dev/null
+    on "$1" "echo hpet >/sys/devices/system/clocksource/clocksource0/current_clocksource; date -s @$(guests_time)" </dev/null
 }
 
 copy_scripts() { tar -c -C "$here" inside | on "$1" 'tar -x -m -C /root && sync'; }

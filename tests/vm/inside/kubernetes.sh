@@ -49,8 +49,9 @@ EOF
     add_unit kubelet "kubelet --config /etc/kubelet.yaml --kubeconfig /etc/kubeconfig --node-ip $subnet.$own \
         --housekeeping-interval 1m"
     systemctl daemon-reload
-    # On one emulated CPU, the kubelet would otherwise starve md99 until it loses its leader.
-    systemctl set-property system.slice CPUWeight=5
+    # On one emulated CPU, the kubelet would otherwise starve md99 until it loses its leader. With much less, md99 starves
+    # the kubelet.
+    systemctl set-property system.slice CPUWeight=20
     systemctl enable --now containerd kubelet
     sync
 }
