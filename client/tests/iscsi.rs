@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 
 mod initiators;
 mod memory;
+mod repeats;
 use memory::{Hold, Memory};
 
 struct Fixture {

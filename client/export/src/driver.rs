@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use proto_cluster::cluster::{ScsiOptions, UnitRecord};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::arbiter::{Arbiter, Input, Output, Request, Submitter};
 use crate::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceState};
@@ -53,6 +53,8 @@ pub struct Export {
     histories: Histories,
     own_sink: Rc<dyn CompletionSink>,
     store: Option<mpsc::UnboundedSender<UnitRecord>>,
+    stored: Notify,
+    block_bytes: u32,
     is_leased: OnceCell<Box<dyn Fn() -> bool>>,
     scratch: Cell<Vec<Output>>,
 }
@@ -67,11 +69,13 @@ impl Export {
     ) -> Rc<Self> {
         Rc::new_cyclic(|export| Self {
             device,
+            block_bytes: options.block_bytes(),
             arbiter: RefCell::new(Arbiter::new(options)),
             sessions: RefCell::default(),
             histories: Histories::default(),
             own_sink: Rc::new(Completions(export.clone())),
             store,
+            stored: Notify::new(),
             is_leased: OnceCell::new(),
             scratch: Cell::default(),
         })
@@ -128,6 +132,24 @@ impl Export {
     /// See [`Input::Stored`].
     pub fn stored(&self, is_stored: bool) {
         self.step(Input::Stored(is_stored));
+        self.stored.notify_waiters();
+    }
+
+    /// See [`Input::AdvanceRecord`]. It never returns if the volume has a newer owner.
+    pub async fn advance_record(&self) {
+        self.step(Input::AdvanceRecord);
+        while self.arbiter.borrow().is_advancing() {
+            self.stored.notified().await;
+        }
+    }
+
+    /// See [`Arbiter::record_stamp`].
+    pub fn record_stamp(&self) -> u64 {
+        self.arbiter.borrow().record_stamp()
+    }
+
+    pub fn block_bytes(&self) -> u32 {
+        self.block_bytes
     }
 
     /// Refuses or allows writes from all sessions.

@@ -65,6 +65,12 @@ impl HostSession {
         self.own.read_only.set(read_only);
     }
 
+    /// Gives the session's writes exclusive locks, so that each follows the earlier requests that it
+    /// overlaps. A device with limits may otherwise reorder the requests of different sessions.
+    pub fn write_alone(&self) {
+        self.own.writes_alone.set(true);
+    }
+
     /// Whether [`Self::take_notices`] would return any.
     #[inline]
     pub fn has_notices(&self) -> bool {

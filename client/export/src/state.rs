@@ -70,6 +70,7 @@ pub(crate) struct SessionState {
     pub number: u64,
     pub host: Host,
     pub read_only: Cell<bool>,
+    pub writes_alone: Cell<bool>,
     /// The notices that the session has yet to collect, each at most once.
     pub notices: RefCell<Vec<Notice>>,
     /// How often a preemption has aborted the session's commands.
@@ -162,6 +163,7 @@ impl ExportState {
             number: self.last_number,
             host,
             read_only: Cell::new(false),
+            writes_alone: Cell::new(false),
             notices: RefCell::default(),
             aborts: Cell::new(0),
         });

@@ -66,6 +66,7 @@ checkers! {
     Reservations: "reservations are in raft before they are answered, only the owner changes them, and no report is stale";
     Preempted: "once a preemption is answered, no write of an excluded host is in flight or succeeds";
     Ghost: "a write that a host has repeated on its other path or on a new controller never overwrites a later one";
+    Repeated: "a write that a gateway repeats never runs again after another write to its sector";
     Reconnected: "R4: an NVMe host's new controller serves no I/O while the device has requests of its earlier one";
     Forwarded: "through either gateway, a command fails only as its reservation says, COMPARE AND WRITE never meets its \
         own write, and no session outlives its link within one epoch";

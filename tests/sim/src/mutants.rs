@@ -186,11 +186,13 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::AwaitedRemoved => {
             plan(&[Redundancy]).scripted(World::plan_to_remove_an_awaited_replica)
         }
-        Mutant::LinkNeverExpires | Mutant::SilentInitiatorKept => {
-            plan(&[Ghost]).scripted(World::fail_each_gateway)
-        }
+        Mutant::LinkNeverExpires => plan(&[Ghost]).scripted(World::fail_each_gateway),
+        Mutant::SilentInitiatorKept => plan(&[Ghost, Repeated]).scripted(World::fail_each_gateway),
         Mutant::SessionOutlivesLink | Mutant::CompareRepeated => {
             plan(&[Forwarded]).scripted(World::fail_each_gateway)
+        }
+        Mutant::UnconfirmedOverwritten | Mutant::OverwrittenRepeated => {
+            plan(&[Repeated]).scripted(World::fail_each_gateway)
         }
         Mutant::RestartedNodesBelieved => plan(&[Replay])
             .scripted(|world| world.cut_power_under_two_gateways(Outage::OwnerReconnectsLate)),

@@ -10,7 +10,7 @@ use crate::IdMap;
 pub(super) enum LockMode {
     /// For reads and writes alike, which the device orders itself (R4).
     Shared,
-    /// For a read-modify-write cycle or a sanitize operation.
+    /// For a read-modify-write cycle, a sanitize operation, or a write that must run alone.
     Exclusive,
 }
 

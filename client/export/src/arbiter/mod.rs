@@ -87,6 +87,10 @@ pub enum Input {
     /// The answer to [`Output::Store`]: false if the cluster's feature level is too low to store a
     /// record.
     Stored(bool),
+    /// Raft must store a newer version of the record that differs in nothing else, so that its
+    /// [stamp](Arbiter::record_stamp) changes. The cluster's feature level must allow that, as it
+    /// does if a volume has had a partner.
+    AdvanceRecord,
     ReadOnly(bool),
     /// Each port's tag, and whether it is optimised.
     Ports(Vec<(u16, bool)>),
@@ -213,7 +217,9 @@ pub struct Arbiter {
     granted: VecDeque<u64>,
     /// The `Queued` jobs, in order.
     changes: VecDeque<u64>,
-    storing: Option<(u64, Plan)>,
+    /// With the job that has asked for it, if any.
+    storing: Option<(Option<u64>, Plan)>,
+    is_advancing: bool,
     /// The `Draining` jobs.
     draining: Vec<u64>,
 }
@@ -229,6 +235,7 @@ impl Arbiter {
             granted: VecDeque::new(),
             changes: VecDeque::new(),
             storing: None,
+            is_advancing: false,
             draining: Vec::new(),
         }
     }
@@ -261,10 +268,17 @@ impl Arbiter {
             Input::Disconnect { session } => self.state.borrow_mut().remove_session(session),
             Input::Completed { id, outcome } => self.completed(id, outcome, out),
             Input::Stored(is_stored) => match self.storing.take() {
-                Some((id, plan)) if is_stored => self.apply(id, plan, out),
-                Some((id, _)) => self.end(id, Err(Refusal::Unsupported), out),
+                Some((Some(id), plan)) if is_stored => self.apply(id, plan, out),
+                Some((Some(id), _)) => self.end(id, Err(Refusal::Unsupported), out),
+                Some((None, plan)) => {
+                    self.is_advancing = false;
+                    if is_stored {
+                        self.state.borrow_mut().record = plan.record;
+                    }
+                }
                 None => {}
             },
+            Input::AdvanceRecord => self.is_advancing = true,
             Input::ReadOnly(read_only) => {
                 let mut state = self.state.borrow_mut();
                 if std::mem::replace(&mut state.read_only, read_only) != read_only {
@@ -282,6 +296,16 @@ impl Arbiter {
         loop {
             if let Some(id) = self.granted.pop_front() {
                 self.begin(id, out);
+            } else if self.storing.is_none() && self.is_advancing {
+                let record = self.state.borrow().record.clone();
+                self.store(
+                    None,
+                    Plan {
+                        record,
+                        ..Plan::default()
+                    },
+                    out,
+                );
             } else if self.storing.is_none()
                 && let Some(id) = self.changes.pop_front()
             {
@@ -290,6 +314,20 @@ impl Arbiter {
                 return;
             }
         }
+    }
+
+    /// Whether raft has yet to answer an [`Input::AdvanceRecord`].
+    pub fn is_advancing(&self) -> bool {
+        self.is_advancing
+    }
+
+    /// A number that changes with each version of the committed record, unless PRGENERATION counts
+    /// that version. Registrations and preemptions thus leave it alone.
+    pub fn record_stamp(&self) -> u64 {
+        let record = &self.state.borrow().record;
+        (record.version as u32)
+            .wrapping_sub(record.reservations.generation)
+            .into()
     }
 
     /// Whether the flush that job `id` has submitted must confirm the volume's owner (R3).
@@ -322,9 +360,12 @@ impl Arbiter {
             offset,
             len,
         } = claim_of(request);
-        let session = Some(state.sessions[&number].clone());
+        let session = state.sessions[&number].clone();
+        if session.writes_alone.get() && access == Access::Write {
+            return None;
+        }
         let job = Job {
-            session,
+            session: Some(session),
             tag,
             access,
             aborted: false,
@@ -414,12 +455,13 @@ impl Arbiter {
                 result: Err(Refusal::Sanitizing { progress }),
             });
         }
-        let session = Some(state.sessions[&number].clone());
+        let session = state.sessions[&number].clone();
         drop(state);
-        let exclusive =
-            matches!(request, Request::Ask(Ask::Update(_))) && !mutant::is(Mutant::CompareUnlocked);
+        let exclusive = matches!(request, Request::Ask(Ask::Update(_)))
+            && !mutant::is(Mutant::CompareUnlocked)
+            || session.writes_alone.get() && access == Access::Write;
         let job = Job {
-            session,
+            session: Some(session),
             tag,
             access,
             aborted: false,
@@ -666,12 +708,14 @@ impl Arbiter {
             {
                 self.apply(id, plan, out);
             }
-            Ok(mut plan) => {
-                plan.record.version += 1;
-                out.push(Output::Store(plan.record.clone()));
-                self.storing = Some((id, plan));
-            }
+            Ok(plan) => self.store(Some(id), plan, out),
         }
+    }
+
+    fn store(&mut self, id: Option<u64>, mut plan: Plan, out: &mut Vec<Output>) {
+        plan.record.version += 1;
+        out.push(Output::Store(plan.record.clone()));
+        self.storing = Some((id, plan));
     }
 
     /// Puts a change into effect:

@@ -91,6 +91,31 @@ fn register() -> Request {
 }
 
 #[test]
+fn write_that_runs_alone_awaits_an_earlier_one_at_the_device() {
+    let mut arbiter = Arbiter::new(ScsiOptions::default());
+    let sessions = ["a", "b"].map(|name| arbiter.connect(named(name)));
+    sessions[1].write_alone();
+    let mut out = Vec::new();
+    for session in &sessions {
+        let input = Input::Submit {
+            session: session.number(),
+            tag: 0,
+            request: write(),
+        };
+        arbiter.step(input, &mut out);
+    }
+    let [Output::Submit { id, .. }] = out[..] else {
+        panic!("{out:?}")
+    };
+    let outcome = BlockOutcome::Done(Vec::new());
+    arbiter.step(Input::Completed { id, outcome }, &mut out);
+    assert!(
+        matches!(out[1..], [Output::Ended { .. }, Output::Submit { .. }]),
+        "{out:?}"
+    );
+}
+
+#[test]
 fn read_only_session_can_change_nothing() {
     let mut arbiter = Arbiter::new(ScsiOptions::default());
     let reader = arbiter.connect(named("a"));

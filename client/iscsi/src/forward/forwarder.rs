@@ -8,6 +8,7 @@
 //! | The link failed, and the next one has a newer epoch | It resumes. The replicas fence the commands of the old link (R1). |
 //! | The link failed, and the next one has the same epoch | Its session is dropped. The old link's commands may still run. |
 //! | The link failed during a command that must not be repeated | Its session is dropped, without a status. |
+//! | The link failed during a write, and another write may have followed it | Its session is dropped, without a status. |
 //! | The link inside the owner's process failed | Its session is dropped (R1). |
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +18,7 @@ use proto_base::mutant::{self, Mutant};
 
 use super::*;
 use crate::iscsi::session::Clear;
-use crate::scsi::cdb;
+use crate::scsi::{blocks_to_repeat, cdb};
 
 /// A link counts as dead after this much silence, and gets no further commands until it speaks
 /// again.
@@ -90,6 +91,33 @@ struct Link {
     leased: bool,
     heard_ms: u64,
     window_used: u64,
+    /// The stamp of the volume's record. An owner of md99 0.5.0 does not announce it.
+    record: Option<u64>,
+    /// Nothing had been written under the epoch when the link began, and held writes go first.
+    is_unwritten: bool,
+}
+
+impl Link {
+    /// Whether this owner can repeat a write before any other write follows its first run.
+    ///
+    /// The lost owner lets no write follow until the record in raft has a new stamp. An owner
+    /// in between would not have known the write at all.
+    fn may_repeat(&self, doubt: Doubt) -> bool {
+        self.is_unwritten
+            && self.epoch == Some(doubt.epoch.next())
+            && self.record == Some(doubt.record)
+            || mutant::is(Mutant::OverwrittenRepeated)
+            // This test would otherwise hide these faults.
+            || mutant::is(Mutant::SessionOutlivesLink)
+            || mutant::is(Mutant::SilentInitiatorKept)
+    }
+}
+
+/// The link that failed while its owner may have been running a write.
+#[derive(Clone, Copy)]
+struct Doubt {
+    epoch: Epoch,
+    record: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +135,9 @@ struct Pending {
     command: WholeCommand,
     /// An owner may have started it.
     sent: bool,
+    /// Its place among the commands of all nexuses when it was last sent.
+    position: u64,
+    doubt: Option<Doubt>,
     aborted: bool,
 }
 
@@ -142,6 +173,7 @@ pub struct Forwarder {
     nexuses: BTreeMap<u64, FrontHalf>,
     /// The commands of linked nexuses that have yet to be sent.
     queue: VecDeque<Queued>,
+    commands_sent: u64,
 }
 
 impl Forwarder {
@@ -203,6 +235,8 @@ impl Forwarder {
                     leased: false,
                     heard_ms: now,
                     window_used: 0,
+                    record: None,
+                    is_unwritten: false,
                 });
             }
             Input::Reply(reply) => self.reply(now, reply, out),
@@ -236,6 +270,8 @@ impl Forwarder {
                 let pending = Pending {
                     command: command.clone(),
                     sent: false,
+                    position: 0,
+                    doubt: None,
                     aborted: false,
                 };
                 let is_small = !command.write && pending.bytes() <= SMALL_BYTES;
@@ -312,6 +348,8 @@ impl Forwarder {
             self.queue.pop_front();
             link.window_used += pending.bytes();
             pending.sent = true;
+            self.commands_sent += 1;
+            pending.position = self.commands_sent;
             nexus.has_reserved |= cdb::is_reserve(&pending.command.cdb);
             out.push(Output::Send(Request::Call {
                 nexus: id,
@@ -325,6 +363,9 @@ impl Forwarder {
     /// Each beat is echoed before any later command is sent, because the echo dates those commands
     /// for the owner's [`LinkLease`]. The first beat gives the epoch, which decides whether each
     /// nexus resumes.
+    ///
+    /// The writes in doubt go first, in the order in which they were sent. Of those that overlap,
+    /// only the first can have run.
     fn reply(&mut self, now: u64, reply: Reply, out: &mut Vec<Output>) {
         let Some(link) = &mut self.link else { return };
         link.heard_ms = now;
@@ -340,8 +381,20 @@ impl Forwarder {
                     for id in self.nexus_ids() {
                         self.open(now, id, epoch, out);
                     }
+                    self.queue.make_contiguous().sort_by_key(|queued| {
+                        let pending = &self.nexuses[&queued.nexus].commands[&queued.tag];
+                        pending.doubt.map_or(u64::MAX, |_| pending.position)
+                    });
                 }
             }
+            Reply::Return {
+                nexus: ROLL_CALL,
+                result,
+            } => match result {
+                Return::Managed(record) => link.record = Some(record),
+                Return::Aborted(_) => link.is_unwritten = true,
+                Return::Answer { .. } => {}
+            },
             Reply::Return { nexus: id, result } => {
                 let Some(nexus) = self
                     .nexuses
@@ -389,9 +442,11 @@ impl Forwarder {
     /// 1. The session is dropped if its initiator has been silent for too long.
     /// 2. It is also dropped if its last link failed and the epoch is not newer, because nothing
     ///    fences the commands of that link (R1). A drained nexus waits for a newer epoch instead.
-    /// 3. The nexus opens. After a RESERVE it opens as a new nexus, so that a unit attention tells
+    /// 3. It is also dropped if a write is in doubt, and the owner [may not](Link::may_repeat)
+    ///    repeat it.
+    /// 4. The nexus opens. After a RESERVE it opens as a new nexus, so that a unit attention tells
     ///    the initiator that the reservation is gone.
-    /// 4. The pending aborts complete, the functions are sent again, and the commands are queued
+    /// 5. The pending aborts complete, the functions are sent again, and the commands are queued
     ///    again in their original order.
     fn open(&mut self, now: u64, id: u64, epoch: Epoch, out: &mut Vec<Output>) {
         let nexus = self.nexuses.get_mut(&id).expect("listed by the caller");
@@ -404,6 +459,12 @@ impl Forwarder {
             }
             Placement::Drained(old) if epoch <= old => return,
             _ => {}
+        }
+        let link = self.link.as_ref().expect("it has the epoch");
+        let is_unsafe =
+            |it: &Pending| !it.aborted && it.doubt.is_some_and(|doubt| !link.may_repeat(doubt));
+        if nexus.commands.values().any(is_unsafe) {
+            return self.drop_session(id, out);
         }
         let resumed = std::mem::replace(&mut nexus.placement, Placement::Linked) != Placement::New;
         let resumed = resumed && !std::mem::take(&mut nexus.has_reserved);
@@ -465,6 +526,14 @@ impl Forwarder {
         for id in self.nexus_ids() {
             if !self.leave(id, Placement::Orphaned(link.epoch.unwrap_or_default())) {
                 continue;
+            }
+            if let Some((epoch, record)) = link.epoch.zip(link.record) {
+                let nexus = self.nexuses.get_mut(&id).expect("it has just left");
+                for pending in nexus.commands.values_mut().filter(|it| it.sent) {
+                    if blocks_to_repeat(&pending.command.cdb, &pending.command.data).is_some() {
+                        pending.doubt.get_or_insert(Doubt { epoch, record });
+                    }
+                }
             }
             // A second try would compare against the first one's write, or find its own
             // registration.

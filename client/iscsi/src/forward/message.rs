@@ -19,6 +19,13 @@ pub const MAX_DATA: u32 = 4 << 20;
 /// | [`Request::Close`], before any nexus opens | The front relays roll calls. |
 /// | [`Return::Managed`] | The front must ping the nexus's initiator. |
 /// | [`Call::Abort`] | The initiator has answered that ping. |
+///
+/// As the number of a nexus, it marks what the owner says about repeated writes:
+///
+/// | Result | Meaning |
+/// |---|---|
+/// | [`Return::Managed`] | The id is the stamp of the volume's record. |
+/// | [`Return::Aborted`] | Nothing has been written under this epoch, and held writes go first. |
 pub(crate) const ROLL_CALL: u64 = u64::MAX;
 
 /// The initiator port of a nexus, as the front has authenticated it.
@@ -111,7 +118,7 @@ pub enum Request {
     },
 }
 
-/// From the owner to the front. The first message is a beat.
+/// From the owner to the front. No nexus gets a reply before the first beat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// `stamp` is the owner's clock, and `leased` says that its lease has not expired.

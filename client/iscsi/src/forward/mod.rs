@@ -9,6 +9,7 @@
 //! - [`Forwarder`]: the front's end of successive links. It holds commands, and repeats them at a
 //!   new owner;
 //! - [`LinkLease`]: the owner's end. It ends a link whose messages may be old;
+//! - `write_order`: keeps other writes from coming between a write and its repetition;
 //! - [`Standby`]: decides when the partner takes over, and whether a front is a usable path.
 
 mod convert;
@@ -16,6 +17,7 @@ mod forwarder;
 mod link_lease;
 mod message;
 mod standby;
+mod write_order;
 
 use std::time::Duration;
 
@@ -24,6 +26,8 @@ pub use link_lease::LinkLease;
 pub(crate) use message::ROLL_CALL;
 pub use message::{Answer, Call, Initiator, MAX_DATA, Reply, Request, Return, WholeCommand};
 pub use standby::{Observation, Sighting, Standby, TakeOver, is_unheard};
+#[doc(hidden)]
+pub use write_order::{HeldWrites, WriteOrder, Writer};
 
 /// Interval between the owner's beats.
 pub const BEAT_MS: u64 = 250;

@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use proto_base::id::Epoch;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::MissedTickBehavior;
 
 use super::access::Grant;
@@ -15,8 +15,11 @@ use super::connection::{Drained, Event, Inbox, apply_outputs, clear_tasks};
 use super::registry::{Registry, forwarded_grant};
 use super::session::{End, IscsiSession, Outputs};
 use super::target::{SessionStatus, Target};
+use super::turns::Turns;
 use crate::clock::now_ms;
-use crate::forward::{BEAT_MS, Call, Initiator, LinkLease, ROLL_CALL, Reply, Request, Return};
+use crate::forward::{
+    BEAT_MS, Call, Initiator, LinkLease, ROLL_CALL, Reply, Request, Return, Writer,
+};
 
 /// Requests that are taken from the link at once.
 const BATCH: usize = 256;
@@ -50,6 +53,8 @@ impl Target {
     ///    repetition.
     /// 4. When the link ends, its nexuses drop the calls that have not started, and abort the
     ///    others.
+    ///
+    /// A further beat follows the answers to writes, because its echo ends their turns.
     pub async fn serve_link(
         self: Rc<Self>,
         link: Link,
@@ -63,6 +68,28 @@ impl Target {
             registry,
         } = link;
         let mut replaced = self.replace_link(tag);
+        let link = self
+            .turns
+            .update(|order| order.start_link(registry.is_none()));
+        let outlet = Rc::new(Outlet {
+            link,
+            is_local: registry.is_none(),
+            turns: self.turns.clone(),
+            replies: replies.downgrade(),
+            wants_beat: Notify::new(),
+        });
+        let send_beat = || {
+            let record = self.turns.record_stamp();
+            let notices = self.turns.update(|order| order.before_beat(link, record));
+            let beat = Reply::Beat {
+                stamp: now_ms(),
+                epoch,
+                leased: is_leased(),
+            };
+            for reply in notices.into_iter().chain([beat]) {
+                let _ = replies.send(reply);
+            }
+        };
         let mut state = self.device().watch();
         let mut lease = LinkLease::new(now_ms());
         let mut nexuses = BTreeMap::<u64, BackHalf>::new();
@@ -84,7 +111,7 @@ impl Target {
                     if lease.is_expired(now_ms(), self.link_timeout_ms()) {
                         break true;
                     }
-                    let _ = replies.send(Reply::Beat { stamp: now_ms(), epoch, leased: is_leased() });
+                    send_beat();
                     for (_, revoked) in nexuses.extract_if(.., |_, nexus| !is_allowed(nexus)) {
                         revoked.inbox.end(End::Revoked);
                     }
@@ -92,6 +119,7 @@ impl Target {
                 count = requests.recv_many(&mut batch, BATCH) => if count == 0 {
                     break false;
                 },
+                () = outlet.wants_beat.notified() => {}
             }
             let now = now_ms();
             let timeout_ms = self.link_timeout_ms();
@@ -99,6 +127,7 @@ impl Target {
                 if !lease.admits(now, timeout_ms, &request) {
                     break 'link true;
                 }
+                self.turns.update(|order| order.received(link, &request));
                 match request {
                     Request::Echo(_) => {}
                     Request::Close { nexus: ROLL_CALL } => relays_roll_calls = true,
@@ -117,7 +146,7 @@ impl Target {
                             || self.is_full()
                             || nexuses.contains_key(&number)
                         {
-                            let _ = replies.send(Reply::Ended {
+                            outlet.send(Reply::Ended {
                                 nexus: number,
                                 drained: false,
                             });
@@ -130,11 +159,19 @@ impl Target {
                         } else {
                             nexus.inbox.gate.exempt();
                         }
+                        let writer = Writer {
+                            link,
+                            nexus: number,
+                        };
+                        nexus
+                            .inbox
+                            .turns
+                            .get_or_init(|| (self.turns.clone(), writer));
                         let route = ReplyRoute {
                             number,
                             tag,
                             inbox: nexus.inbox.clone(),
-                            replies: replies.downgrade(),
+                            outlet: outlet.clone(),
                         };
                         tokio::task::spawn_local(
                             self.clone().serve_nexus(route, initiator, resumed),
@@ -153,7 +190,7 @@ impl Target {
                             .filter(|it| Rc::strong_count(it) > 1);
                         match (open, call) {
                             (Some(inbox), Call::Abort(tag)) if inbox.cancel_queued(tag) => {
-                                let _ = replies.send(Reply::Return {
+                                outlet.send(Reply::Return {
                                     nexus: number,
                                     result: Return::Aborted(tag),
                                 });
@@ -167,6 +204,9 @@ impl Target {
                         .map_or((), |it| it.inbox.end(End::Logout)),
                 }
             }
+            if self.turns.update(|order| order.wants_beat(link)) {
+                send_beat();
+            }
         };
         if is_expired {
             tracing::warn!(target = %self.iqn(), portal_group = tag, "link timed out; ending its sessions");
@@ -174,6 +214,7 @@ impl Target {
         for nexus in nexuses.values() {
             nexus.inbox.end(End::Unlinked);
         }
+        self.turns.update(|order| order.end_link(link));
     }
 
     /// Runs the back half of a forwarded session.
@@ -190,9 +231,9 @@ impl Target {
             number,
             tag,
             inbox,
-            replies,
+            outlet,
         } = route;
-        let send = |reply| _ = replies.upgrade().map(|link| link.send(reply));
+        let send = |reply| outlet.send(reply);
         let Initiator {
             name,
             alias,
@@ -227,6 +268,9 @@ impl Target {
             return;
         };
         let (nexus, path) = entered.attach(*state.borrow_and_update());
+        if !outlet.is_local {
+            nexus.write_alone();
+        }
         let mut session = IscsiSession::back(
             &initiator,
             resumed,
@@ -321,6 +365,31 @@ struct ReplyRoute {
     number: u64,
     tag: u16,
     inbox: Rc<Inbox>,
-    /// Weak, so that the front sees the link end while the nexus still awaits its commands.
+    outlet: Rc<Outlet>,
+}
+
+/// Sends the replies of a link's nexuses.
+struct Outlet {
+    /// The link's number in the order of writes.
+    link: u64,
+    is_local: bool,
+    turns: Rc<Turns>,
+    /// Weak, so that the front sees the link end while a nexus still awaits its commands.
     replies: mpsc::WeakUnboundedSender<Reply>,
+    wants_beat: Notify,
+}
+
+impl Outlet {
+    fn send(&self, reply: Reply) {
+        let wants_beat = self.turns.update(|order| {
+            order.replied(self.link, &reply);
+            order.wants_beat(self.link)
+        });
+        if wants_beat {
+            self.wants_beat.notify_one();
+        }
+        if let Some(replies) = self.replies.upgrade() {
+            let _ = replies.send(reply);
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //! one task. On each wake-up it processes all pending input and sends all responses with one system
 //! call.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
 use std::pin::pin;
 use std::rc::{Rc, Weak};
@@ -19,8 +19,9 @@ use super::front::Forwarded;
 use super::gate::Gate;
 use super::pdu::wire::Receiver;
 use super::session::{Clear, End, IscsiSession, MEMORY, Outputs, PING_OVERDUE, SAMPLE_INTERVAL};
+use super::turns::Turns;
 use crate::block::{BlockDevice, BlockOutcome, DeviceState};
-use crate::forward::{Call, Return};
+use crate::forward::{Call, HeldWrites, Return, Writer};
 use crate::scsi::arbiter::Request;
 use crate::scsi::unit::Reply;
 use crate::scsi::{Path, Requester};
@@ -92,6 +93,8 @@ pub(super) struct Inbox {
     pub(super) gate: Gate,
     /// The newer sessions that this one [blocks](Gate::blocks_successors).
     successors: RefCell<Vec<Weak<Inbox>>>,
+    /// Set before the session submits anything.
+    pub(super) turns: OnceCell<(Rc<Turns>, Writer)>,
 }
 
 impl Inbox {
@@ -119,8 +122,8 @@ impl Inbox {
             .is_some()
     }
 
-    /// Gives the queued outcomes to the session, and takes the events. The task is woken when more
-    /// arrives.
+    /// Gives the session its preemptions and the queued outcomes, and takes the events. The task is
+    /// woken when more arrives.
     pub(super) fn drain(
         &self,
         cx: &Context<'_>,
@@ -131,6 +134,7 @@ impl Inbox {
             .borrow_mut()
             .get_or_insert_with(|| cx.waker().clone())
             .clone_from(cx.waker());
+        session.abort_preempted(out);
         let events = self.events.take();
         // The session only queues its requests in `out`, so no outcome arrives during this borrow.
         let mut outcomes = self.outcomes.borrow_mut();
@@ -170,7 +174,7 @@ impl Inbox {
             self.gate.answered();
             self.release_successors();
         }
-        if self.gate.start_roll_call(count_requests(out) > 0) {
+        if self.gate.start_roll_call(out.count_requests() > 0) {
             session.call_roll(out);
         }
     }
@@ -190,7 +194,7 @@ impl Inbox {
         self.wake();
     }
 
-    fn wake(&self) {
+    pub(super) fn wake(&self) {
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
@@ -508,10 +512,10 @@ pub(super) fn clear_tasks(
 
 /// Carries out the session's outputs, except for the wire:
 ///
-/// 1. The requests are submitted if the gate is open, and otherwise stay in `out`. They are counted
-///    first, because a request may end inside its submission.
-/// 2. Aborts follow, so that each finds its request. A request that the gate still holds is
-///    removed, and never reaches the device.
+/// 1. An aborted request that is still in `out` is removed, and never reaches the device.
+/// 2. The requests are submitted if the gate is open, and otherwise stay in `out`. So do the writes
+///    that wait for their turn. The others are counted first, because a request may end inside its
+///    submission. The remaining aborts follow.
 /// 3. The barriers whose tasks have all ended are dropped.
 /// 4. This session's functions go to the other sessions. `others` is `None` once the connection has
 ///    ended, because those functions get no response.
@@ -522,8 +526,18 @@ pub(super) fn apply_outputs(
     barriers: &mut Vec<HeldBarrier>,
     others: Option<&dyn Fn(Clear, Rc<ResetBarrier>)>,
 ) {
+    for tag in out.take_held_aborts() {
+        if let Some((turns, writer)) = inbox.turns.get() {
+            turns.update(|order| order.withdraw(*writer, tag));
+        }
+        inbox.push_outcome(tag, Ok(BlockOutcome::Aborted));
+    }
     if inbox.gate.is_open() {
-        inbox.gate.requests_submitted(count_requests(out));
+        let held = match inbox.turns.get() {
+            Some((turns, writer)) => turns.hold_writes(*writer, inbox, out),
+            None => HeldWrites::default(),
+        };
+        inbox.gate.requests_submitted(out.count_requests());
         for (tag, request) in out.requests.drain(..) {
             path.submit(tag, Request::Block(request));
         }
@@ -533,13 +547,10 @@ pub(super) fn apply_outputs(
         for (tag, ask) in out.asks.drain(..) {
             path.submit(tag, Request::Ask(ask));
         }
+        held.put_back(out);
     }
-    for tag in std::mem::take(&mut out.aborts) {
-        if remove_held(out, tag) {
-            inbox.push_outcome(tag, Ok(BlockOutcome::Aborted));
-        } else {
-            path.abort(tag);
-        }
+    for tag in out.aborts.drain(..) {
+        path.abort(tag);
     }
     for done in out.cleared.drain(..) {
         barriers.retain(|held| held.id != done);
@@ -555,22 +566,6 @@ pub(super) fn apply_outputs(
             );
         }
     }
-}
-
-/// The requests that have yet to be submitted. While the gate is closed, they stay in `out`. A
-/// command has at most one.
-#[inline]
-fn count_requests(out: &Outputs) -> usize {
-    out.requests.len() + out.queries.len() + out.asks.len()
-}
-
-/// Removes a request that the gate holds. Returns whether there was one.
-fn remove_held(out: &mut Outputs, tag: u64) -> bool {
-    let before = count_requests(out);
-    out.requests.retain(|(held, _)| *held != tag);
-    out.queries.retain(|(held, _)| *held != tag);
-    out.asks.retain(|(held, _)| *held != tag);
-    count_requests(out) < before
 }
 
 trait DrainedOrGone: Future<Output = ()> + Sized {

@@ -13,6 +13,7 @@
 //! - [`connection`]: drives a session between its socket and the device. `gate` holds the requests
 //!   of a session that its initiator may have replaced.
 //! - [`front`], `back`: the two ends of a link that carries [forwarded](crate::forward) commands.
+//!   `turns` holds the writes that overlap one which a front may repeat.
 //! - [`route`]: portal groups and redirects.
 //!
 //! A session has one connection (MaxConnections=1) and ErrorRecoveryLevel 0. Any connection error
@@ -34,6 +35,7 @@ pub mod session;
 pub mod target;
 pub mod task;
 pub mod text;
+mod turns;
 
 pub use back::Link;
 

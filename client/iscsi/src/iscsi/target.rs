@@ -21,8 +21,9 @@ use super::pdu::wire::{Digests, Receiver, Sender};
 use super::registry::Tsih;
 use super::server::LoggedIn;
 use super::session::{Clear, End, IscsiSession, Outputs};
+use super::turns::Turns;
 use crate::block::{BlockDevice, DeviceState};
-use crate::forward::{Initiator, Timeouts};
+use crate::forward::{Initiator, Timeouts, WriteOrder, Writer};
 use crate::scsi::unit::Nexus;
 use crate::scsi::{LogicalUnit, Path};
 
@@ -43,6 +44,7 @@ pub struct Target {
     silence_limit: watch::Sender<Option<Duration>>,
     /// By portal group. Dropping a sender ends its link.
     links: RefCell<BTreeMap<u16, oneshot::Sender<()>>>,
+    pub(super) turns: Rc<Turns>,
 }
 
 /// A session that may start. It counts as ended when this is dropped.
@@ -87,6 +89,7 @@ impl Target {
             iqn: iqn.into(),
             device: unit.device().clone(),
             logins: Logins::new(unit.device().watch()),
+            turns: Turns::new(unit.0.clone()),
             unit,
             silence_limit: watch::Sender::new(None),
             links: RefCell::default(),
@@ -238,6 +241,12 @@ impl Target {
         else {
             return;
         };
+        self.turns.update(WriteOrder::start_session);
+        let writer = Writer {
+            link: 0,
+            nexus: entered.admitted.number(),
+        };
+        inbox.turns.get_or_init(|| (self.turns.clone(), writer));
         let (nexus, path) = entered.attach(*state.borrow_and_update());
         let mut session = IscsiSession::new(
             &agreed,
@@ -382,6 +391,7 @@ impl Target {
     /// their session's future still awaits them.
     pub async fn close(&self, timeout: Duration) {
         self.logins.close();
+        self.turns.update(WriteOrder::close);
         for inbox in self.logins.transports() {
             inbox.push(Event::Close);
         }

@@ -31,6 +31,7 @@ mod translation;
 pub mod unit;
 
 pub use driver::{LogicalUnit, Path, Requester};
+pub(crate) use operation::blocks_to_repeat;
 
 /// Status codes (SAM-5 §5.3.1).
 pub mod status {

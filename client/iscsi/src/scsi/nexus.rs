@@ -151,6 +151,13 @@ impl Nexus {
         }
     }
 
+    /// Call once it is connected, if another gateway forwards its commands. The turns of its writes
+    /// order them only against later writes.
+    #[doc(hidden)]
+    pub fn write_alone(&self) {
+        self.session.write_alone();
+    }
+
     /// Refuses or allows commands that change the medium. A logged-in initiator gets a unit
     /// attention.
     pub fn set_write_protected(&mut self, protected: bool) {

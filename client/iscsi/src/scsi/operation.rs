@@ -10,7 +10,7 @@ use client_export::HostSession;
 use client_export::arbiter::first_difference;
 
 use super::arbiter::{Ask, Update};
-use super::cdb::{Check, Extent};
+use super::cdb::{Check, Command, Extent};
 use super::change::Change;
 use super::copy::{Copies, CopyJob};
 use super::sense::{Key, Sense};
@@ -219,7 +219,7 @@ impl Operation {
     }
 
     /// TASK ABORTED, if a PREEMPT AND ABORT has named the nexus since the command arrived.
-    fn preempted(&self) -> Option<Step> {
+    pub(crate) fn preempted(&self) -> Option<Step> {
         self.session
             .check_aborts(self.aborts)
             .err()
@@ -566,6 +566,25 @@ impl Operation {
             None => Step::Finish(Reply::good(vec![])),
         }
     }
+}
+
+/// The blocks that a [repeatable](super::cdb::is_repeatable) command may change, if any. For an
+/// UNMAP, they include those between its extents.
+pub(crate) fn blocks_to_repeat(cdb: &[u8; 16], data: &[u8]) -> Option<Range<u64>> {
+    let blocks = |extent: &Extent| extent.lba..extent.lba.saturating_add(extent.count.into());
+    let blocks = match Command::parse(cdb).ok()? {
+        Command::WriteSame { extent, .. } if extent.count == 0 => extent.lba..u64::MAX,
+        Command::Write { extent, .. }
+        | Command::WriteVerify { extent, .. }
+        | Command::WriteSame { extent, .. } => blocks(&extent),
+        Command::Unmap { .. } => unmap_list(data, u64::MAX, SECTOR)
+            .ok()?
+            .iter()
+            .map(blocks)
+            .reduce(|all, next| all.start.min(next.start)..all.end.max(next.end))?,
+        _ => return None,
+    };
+    (!blocks.is_empty()).then_some(blocks)
 }
 
 /// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty

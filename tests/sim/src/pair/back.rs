@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use client::block::{DeviceInfo, DeviceState};
-use client::forward::{BEAT_MS, Call, LinkLease, Reply, Request, Return};
+use client::block::{BlockOutcome, DeviceInfo, DeviceState};
+use client::forward::{BEAT_MS, Call, LinkLease, Reply, Request, Return, WriteOrder, Writer};
 use client::gateway::decide::device_info;
 use client::iscsi::session::{IscsiSession, Outputs};
 use client::scsi::arbiter::{self, Arbiter, Input, Output};
@@ -26,14 +26,24 @@ use crate::world::World;
 const DRAIN_MS: u64 = 5_000;
 
 struct Link {
+    /// Its number in the order of writes.
+    number: u64,
     socket: Socket<Reply, Request>,
     lease: LinkLease,
     beat_at: u64,
 }
 
+impl Link {
+    fn send(&self, order: &mut WriteOrder, reply: Reply) {
+        order.replied(self.number, &reply);
+        self.socket.send(reply);
+    }
+}
+
 struct Half {
     /// The gateway that forwards it, and its number there. `None` once it has ended.
     place: Option<(usize, u64)>,
+    writer: Writer,
     session: IscsiSession,
     /// When each unanswered command arrived, by its tag.
     arrivals: BTreeMap<u64, u64>,
@@ -55,6 +65,7 @@ pub(super) struct Back {
     /// Every nexus that this session has had.
     seen: BTreeSet<(usize, u64)>,
     arbiter: Arbiter,
+    order: WriteOrder,
     sleeping: Vec<(u64, u64)>,
 }
 
@@ -88,6 +99,7 @@ impl Back {
             return;
         };
         session.hold_open(true);
+        let order = WriteOrder::new(session.scsi.block_bytes());
         let mut arbiter = Arbiter::new(session.scsi.clone());
         arbiter.step(
             opened_at,
@@ -105,6 +117,7 @@ impl Back {
             halves: BTreeMap::new(),
             seen: BTreeSet::new(),
             arbiter,
+            order,
             sleeping: Vec::new(),
         });
     }
@@ -122,6 +135,7 @@ impl Back {
         self.links.insert(
             from,
             Link {
+                number: self.order.start_link(from == self.gateway),
                 socket,
                 lease: LinkLease::new(self.now(world)),
                 beat_at: 0,
@@ -130,13 +144,19 @@ impl Back {
     }
 
     fn end_link(&mut self, from: usize) {
-        self.links.remove(&from);
+        if let Some(link) = self.links.remove(&from) {
+            self.order.end_link(link.number);
+        }
         self.end_halves(|place| place.0 == from);
     }
 
     fn end_halves(&mut self, is_ended: impl Fn((usize, u64)) -> bool) {
         for half in self.halves.values_mut() {
-            if half.place.take_if(|place| is_ended(*place)).is_some() {
+            if let Some((from, nexus)) = half.place.take_if(|place| is_ended(*place)) {
+                if let Some(link) = self.links.get(&from) {
+                    let drained = false;
+                    link.send(&mut self.order, Reply::Ended { nexus, drained });
+                }
                 half.session.end(&mut half.out);
             }
         }
@@ -175,17 +195,24 @@ impl Back {
         }
         if wants_close && self.is_open() {
             self.closing_since = Some(now);
+            self.order.close();
             for half in self.halves.values_mut() {
                 half.session.close(&mut half.out);
             }
         }
         loop {
+            if !self.arbiter.is_advancing() {
+                self.order.revoked();
+            }
             self.tend_halves(world, &mut inputs);
-            let Some(input) = inputs.pop_front() else {
-                break;
-            };
             let mut outputs = Vec::new();
-            self.arbiter.step(now, input, &mut outputs);
+            if self.order.start_revocation() {
+                self.arbiter.advance_record(&mut outputs);
+            } else if let Some(input) = inputs.pop_front() {
+                self.arbiter.step(now, input, &mut outputs);
+            } else {
+                break;
+            }
             for output in outputs {
                 self.apply(world, hosts, output);
             }
@@ -211,14 +238,20 @@ impl Back {
         let is_cut = world
             .net
             .is_cut(Party::Gateway(from), Party::Gateway(self.gateway));
+        let waiting = self.count_requests();
         while let Some(link) = self.links.get_mut(&from) {
             match if is_cut { None } else { link.socket.receive() } {
                 Some(Some(request)) if link.lease.admits(now, timeout_ms, &request) => {
+                    self.order.received(link.number, &request);
                     self.request(world, from, request)
                 }
                 None if !link.lease.is_expired(now, timeout_ms) => {
-                    if now >= link.beat_at {
+                    if now >= link.beat_at || self.order.wants_beat(link.number) {
                         link.beat_at = now + BEAT_MS;
+                        let record = self.arbiter.record_stamp();
+                        for notice in self.order.before_beat(link.number, record) {
+                            link.socket.send(notice);
+                        }
                         link.socket.send(Reply::Beat {
                             stamp: now,
                             epoch: self.device.epoch,
@@ -230,24 +263,23 @@ impl Back {
                 _ => self.end_link(from),
             }
             // Like the driver, let a command start before the next message is read.
-            if self
-                .halves
-                .values()
-                .any(|half| half.place.is_some() && !half.out.requests.is_empty())
-            {
+            if self.count_requests() > waiting {
                 return;
             }
         }
+    }
+
+    fn count_requests(&self) -> usize {
+        let linked = self.halves.values().filter(|half| half.place.is_some());
+        linked.map(|half| half.out.requests.len()).sum()
     }
 
     fn request(&mut self, world: &mut World, from: usize, request: Request) {
         match request {
             Request::Echo(_) => {}
             Request::Open { nexus, .. } if !self.is_open() => {
-                self.links[&from].socket.send(Reply::Ended {
-                    nexus,
-                    drained: true,
-                })
+                let drained = true;
+                self.links[&from].send(&mut self.order, Reply::Ended { nexus, drained })
             }
             Request::Open {
                 nexus: number,
@@ -273,6 +305,9 @@ impl Back {
                     portal_group: from as u16 + 1,
                 };
                 let attached = self.arbiter.attach(&mut nexus, id);
+                if from != self.gateway {
+                    nexus.write_alone();
+                }
                 let info = self.info.clone();
                 // A back half has no timers, so the real clock does not affect the run.
                 let session = IscsiSession::back(
@@ -288,6 +323,10 @@ impl Back {
                     attached,
                     Half {
                         place,
+                        writer: Writer {
+                            link: self.links[&from].number,
+                            nexus: number,
+                        },
                         session,
                         arrivals: BTreeMap::new(),
                         out: Outputs::default(),
@@ -317,10 +356,17 @@ impl Back {
             |&nexus,
              Half {
                  place,
+                 writer,
                  session,
                  arrivals,
                  out,
              }| {
+                session.abort_preempted(out);
+                for tag in out.take_held_aborts() {
+                    self.order.withdraw(*writer, tag);
+                    session.ended(tag, Ok(BlockOutcome::Aborted), out);
+                }
+                let held = self.order.hold_writes(*writer, out);
                 let requests = out
                     .requests
                     .drain(..)
@@ -334,6 +380,7 @@ impl Back {
                     tag,
                     request,
                 }));
+                held.put_back(out);
                 inputs.extend(out.aborts.drain(..).map(|tag| Input::Abort { nexus, tag }));
                 let results = session.take_returns();
                 for result in &results {
@@ -345,18 +392,24 @@ impl Back {
                     }
                 }
                 if let Some((from, number)) = *place {
-                    let socket = &self.links[&from].socket;
+                    let link = &self.links[&from];
                     for result in results {
-                        socket.send(Reply::Return {
-                            nexus: number,
-                            result,
-                        });
+                        link.send(
+                            &mut self.order,
+                            Reply::Return {
+                                nexus: number,
+                                result,
+                            },
+                        );
                     }
                     if self.closing_since.is_some() && session.is_idle() {
-                        socket.send(Reply::Ended {
-                            nexus: number,
-                            drained: true,
-                        });
+                        link.send(
+                            &mut self.order,
+                            Reply::Ended {
+                                nexus: number,
+                                drained: true,
+                            },
+                        );
                         *place = None;
                     }
                 }

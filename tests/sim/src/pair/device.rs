@@ -54,7 +54,11 @@ impl Device {
                 .get(&self.volume)
                 .is_some_and(|known| known.session.epoch == self.epoch)
         {
-            hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
+            if offset % BLOCK_SIZE == 0 {
+                hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
+            } else {
+                hosts.rivals.check_write(world, data);
+            }
         }
         let Some(session) = world.gateways[self.gateway]
             .session_mut(self.volume)

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use super::front::Front;
 use super::nvme::{self, Target};
 use super::path::{Answer, Command, Path, Report, ReserveAction, Status};
+use super::rivals::Rivals;
 use crate::checker::Checker;
 use crate::world::{MS, SECOND, World};
 
@@ -66,6 +67,7 @@ pub(super) struct MultipathHosts {
     stalled_until: [u64; 2],
     /// One for each block, and the last for reservations.
     lanes: [Lane; BLOCKS as usize + 1],
+    pub rivals: Rivals,
     script: VecDeque<Job>,
     /// Counts the beginnings and ends of scripts, so it is odd while the reservations change.
     changes: u64,
@@ -112,6 +114,7 @@ impl MultipathHosts {
             paths: std::array::from_fn(|_| (0..2 * cards).map(path).collect()),
             stalled_until: [0; 2],
             lanes: Default::default(),
+            rivals: Rivals::default(),
             script: VecDeque::new(),
             changes: 0,
             is_fenced: false,
@@ -178,6 +181,7 @@ impl MultipathHosts {
 
     pub(super) fn is_finished(&self) -> bool {
         self.changes.is_multiple_of(2)
+            && self.rivals.is_idle()
             && self.lanes[..BLOCKS as usize]
                 .iter()
                 .all(|lane| lane.has_finished)
@@ -235,6 +239,10 @@ impl MultipathHosts {
                 self.send(world, lane);
             }
         }
+        // An NVMe partner forwards nothing.
+        if !world.setup.nvme && self.is_registered() && !self.is_finishing && !self.only_reads {
+            self.rivals.send(world, &mut self.paths, &mut self.next_tag);
+        }
     }
 
     fn host_of(&self, lane: usize) -> usize {
@@ -246,6 +254,9 @@ impl MultipathHosts {
     }
 
     fn reported(&mut self, world: &mut World, host: usize, path: usize, report: Report) {
+        if self.rivals.takes(world, host, path, &report) {
+            return;
+        }
         match report {
             Report::Answer(answer) => match self
                 .lanes

@@ -2,13 +2,15 @@
 //! commands to both, the gateways forward them and take over from each other, and one initiator
 //! fences another with reservations.
 //!
-//! The production `Forwarder`, `LinkLease` and `Standby`, the back halves of the iSCSI sessions and
-//! the logical unit run here. The initiators' connections carry whole commands instead of PDUs.
+//! The production `Forwarder`, `LinkLease`, `WriteOrder` and `Standby`, the back halves of the iSCSI
+//! sessions and the logical unit run here. The initiators' connections carry whole commands instead
+//! of PDUs.
 //!
 //! An NVMe volume has the same hosts and checks. Its link carries only beats, and it may lack the
 //! partner.
 //!
-//! - `initiator`: the hosts' load, and the checks on what they are told;
+//! - `initiator`: the hosts' load, and the checks on what they are told; `rivals`: writes that
+//!   overwrite each other;
 //! - `path`: a host's path in either protocol; `iscsi`: its session; `nvme`: its controller, on
 //!   both sides;
 //! - `front`: a gateway's sessions, its link and its take-overs; `back`: the owner's nexuses and
@@ -29,6 +31,7 @@ mod iscsi;
 mod nvme;
 mod partitions;
 mod path;
+mod rivals;
 mod scenarios;
 
 use std::cell::RefCell;

@@ -195,6 +195,19 @@ impl World {
             pair.run_for(self, micros + SECOND);
         }
 
+        // The owner gives the link up and lets other writes follow, before it is lost.
+        let (owner, _) = settle(&mut pair, self);
+        lose_answers(&mut pair, self, 5 * SECOND);
+        pair.run_for(self, 3 * SECOND);
+        self.kill_gateway(owner);
+        resume(
+            &mut pair,
+            self,
+            10 * SECOND,
+            "writes resume after a cut and a kill",
+        );
+        self.start_gateway(owner);
+
         // The partner wakes with commands that the hosts have repeated elsewhere, and finds a new
         // epoch.
         let (owner, partner) = settle(&mut pair, self);

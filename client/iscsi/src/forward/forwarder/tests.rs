@@ -9,6 +9,8 @@ const COMPARE_AND_WRITE: u8 = 0x89;
 struct Rig {
     forwarder: Forwarder,
     now: u64,
+    /// The session that calls.
+    nexus: u64,
 }
 
 impl Rig {
@@ -16,6 +18,7 @@ impl Rig {
         let mut rig = Self {
             forwarder: Forwarder::default(),
             now: 0,
+            nexus: 1,
         };
         let peer = "127.0.0.1:1".parse().unwrap();
         let initiator = Initiator {
@@ -65,7 +68,16 @@ impl Rig {
     }
 
     fn link(&mut self, local: bool, epoch: u64) -> String {
+        self.link_with(local, epoch, &[])
+    }
+
+    /// The owner says `notices` before its first beat.
+    fn link_with(&mut self, local: bool, epoch: u64, notices: &[Return]) -> String {
         self.step(Input::Linked { local });
+        for result in notices.iter().cloned() {
+            let nexus = ROLL_CALL;
+            self.step(Input::Reply(Reply::Return { nexus, result }));
+        }
         self.step(Input::Reply(Reply::Beat {
             stamp: 0,
             epoch: Epoch(epoch),
@@ -75,14 +87,15 @@ impl Rig {
 
     fn call(&mut self, call: Call) -> String {
         self.step(Input::Calls {
-            nexus: 1,
+            nexus: self.nexus,
             calls: vec![call],
             alive_until: self.now + 6_000,
         })
     }
 
     fn command(&mut self, tag: u64, opcode: u8, expected_len: u32) -> String {
-        let cdb = std::array::from_fn(|at| if at == 0 { opcode } else { 0 });
+        let mut cdb = [0; 16];
+        (cdb[0], cdb[8]) = (opcode, 1);
         let data = Default::default();
         let write = expected_len > 0;
         self.call(Call::Command(WholeCommand {
@@ -107,6 +120,43 @@ fn commands_are_held_for_a_new_epoch_and_dropped_under_the_same_one() {
         assert_eq!(rig.command(2, COMPARE_AND_WRITE, 1024), "");
         assert_eq!(rig.link(true, epoch), expected);
     }
+}
+
+#[test]
+fn write_in_doubt_is_repeated_only_if_no_other_write_can_have_followed_it() {
+    let unwritten = |record| vec![Return::Managed(record), Return::Aborted(0)];
+    for (epoch, notices, expected) in [
+        (3, unwritten(7), "resume, send 1"),
+        (3, unwritten(8), "drop"),
+        (4, unwritten(7), "drop"),
+        (3, vec![Return::Managed(7)], "drop"),
+    ] {
+        let mut rig = Rig::new(false);
+        rig.link_with(false, 2, &[Return::Managed(7)]);
+        rig.command(1, WRITE, 512);
+        assert_eq!(rig.link_with(true, epoch, &notices), expected);
+    }
+}
+
+#[test]
+fn writes_in_doubt_are_repeated_first_and_in_the_order_of_their_link() {
+    let mut rig = Rig::new(false);
+    let initiator = rig.forwarder.nexuses[&1].initiator.clone();
+    rig.step(Input::Login {
+        nexus: 2,
+        initiator,
+    });
+    rig.link_with(false, 2, &[Return::Managed(7)]);
+    rig.nexus = 2;
+    rig.command(1, WRITE, 512);
+    rig.nexus = 1;
+    rig.command(2, WRITE, 512);
+    rig.step(Input::Unlinked);
+    rig.command(3, WRITE, 512);
+    assert_eq!(
+        rig.link_with(true, 3, &[Return::Managed(7), Return::Aborted(0)]),
+        "resume, resume, send 1, send 2, send 3"
+    );
 }
 
 #[test]

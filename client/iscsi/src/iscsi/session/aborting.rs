@@ -52,6 +52,23 @@ impl IscsiSession {
         true
     }
 
+    /// Aborts the requests in `out` that a PREEMPT AND ABORT has missed, because the driver held
+    /// them. Their commands end with TASK ABORTED.
+    #[doc(hidden)]
+    #[inline]
+    pub fn abort_preempted(&mut self, out: &mut Outputs) {
+        if out.count_requests() == 0 {
+            return;
+        }
+        for tag in out.held_tags() {
+            let task = self.tasks.get_mut(tag).filter(|task| task.reply.is_none());
+            let operation = task.and_then(|task| task.operation.as_ref());
+            if operation.is_some_and(|it| it.preempted().is_some()) {
+                out.aborts.push(tag);
+            }
+        }
+    }
+
     /// Aborts every command, and returns those that must be awaited.
     ///
     /// The waiting commands lose their turn first. The end of an aborted command would otherwise

@@ -144,6 +144,39 @@ pub struct Outputs {
     pub close: Option<End>,
 }
 
+impl Outputs {
+    /// The requests that have yet to be submitted. A command has at most one.
+    #[inline]
+    pub(super) fn count_requests(&self) -> usize {
+        self.requests.len() + self.queries.len() + self.asks.len()
+    }
+
+    /// The tags of those requests.
+    fn held_tags(&self) -> Vec<u64> {
+        let requests = self.requests.iter().map(|(tag, _)| *tag);
+        let queries = self.queries.iter().map(|(tag, _)| *tag);
+        let asks = self.asks.iter().map(|(tag, _)| *tag);
+        requests.chain(queries).chain(asks).collect()
+    }
+
+    /// Removes the aborted requests that the driver has not submitted, with their aborts. Returns
+    /// their tags.
+    #[doc(hidden)]
+    #[inline]
+    pub fn take_held_aborts(&mut self) -> Vec<u64> {
+        if self.aborts.is_empty() {
+            return Vec::new();
+        }
+        let mut tags = self.held_tags();
+        tags.retain(|tag| self.aborts.contains(tag));
+        self.requests.retain(|(tag, _)| !tags.contains(tag));
+        self.queries.retain(|(tag, _)| !tags.contains(tag));
+        self.asks.retain(|(tag, _)| !tags.contains(tag));
+        self.aborts.retain(|tag| !tags.contains(tag));
+        tags
+    }
+}
+
 impl Default for Outputs {
     fn default() -> Self {
         Self {

@@ -64,11 +64,7 @@ impl IscsiSession {
     /// Aborts the commands whose requests the driver holds in `out`. A closing connection reads no
     /// answer to a roll call.
     pub(in crate::iscsi) fn abort_held(&mut self, out: &mut Outputs) {
-        let requests = out.requests.iter().map(|(tag, _)| *tag);
-        let queries = out.queries.iter().map(|(tag, _)| *tag);
-        let asks = out.asks.iter().map(|(tag, _)| *tag);
-        let held: Vec<u64> = requests.chain(queries).chain(asks).collect();
-        for tag in held {
+        for tag in out.held_tags() {
             self.abort(tag, out);
         }
     }

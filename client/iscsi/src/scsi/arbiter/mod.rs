@@ -94,6 +94,22 @@ impl Arbiter {
         nexus.session.number()
     }
 
+    /// See [`export::Input::AdvanceRecord`].
+    #[doc(hidden)]
+    pub fn advance_record(&mut self, out: &mut Vec<Output>) {
+        self.run(export::Input::AdvanceRecord, out);
+    }
+
+    #[doc(hidden)]
+    pub fn is_advancing(&self) -> bool {
+        self.0.is_advancing()
+    }
+
+    #[doc(hidden)]
+    pub fn record_stamp(&self) -> u64 {
+        self.0.record_stamp()
+    }
+
     /// Handles an input. No decision depends on the time.
     pub fn step(&mut self, _now: u64, input: Input, out: &mut Vec<Output>) {
         let input = match input {
@@ -117,6 +133,10 @@ impl Arbiter {
             Input::Ports(ports) => export::Input::Ports(ports),
             Input::Wake { .. } => return,
         };
+        self.run(input, out);
+    }
+
+    fn run(&mut self, input: export::Input, out: &mut Vec<Output>) {
         let mut outputs = Vec::new();
         self.0.step(input, &mut outputs);
         for output in outputs {
