@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # tests/run sets target, work and EVERYTHING.
+# shellcheck shell=bash disable=SC2154 # tests/run sets cache, target, work and EVERYTHING.
 # The long tests of tests/run, and the record of their results.
 
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
@@ -64,6 +64,19 @@ provide_cargo_deb() {
     ! is_root || have cargo-deb || cargo install --locked cargo-deb
 }
 
+provide_tofu() {
+    local prefix=$cache/md99-tofu
+    if have tofu || ! have micromamba; then return; fi
+    if [ ! -d "$prefix/mirror/registry.opentofu.org" ]; then
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge opentofu=1.11.5 terraform-provider-aws=6.46.0 \
+            </dev/null || return 0
+        # The package files the provider under Terraform's registry.
+        mkdir "$prefix/mirror"
+        cp -al "$prefix/plugins/registry.terraform.io" "$prefix/mirror/registry.opentofu.org"
+    fi
+    export PATH=$PATH:$prefix/bin MD99_TOFU_PLUGINS=$prefix/mirror
+}
+
 long_test() {
     case $1 in
         release)
@@ -95,7 +108,10 @@ long_test() {
             ;;
         released-examples) can "$1" git history && step "$1" tests/released-examples ;;
         api) can "$1" curl venv && step "$1" api ;;
-        aws) can "$1" tofu && step "$1" deploy/check aws ;;
+        aws)
+            provide_tofu
+            can "$1" tofu && step "$1" deploy/check aws
+            ;;
         lvm) can_boot_debian "$1" faketime && step "$1" with_program tests/vm/lvm --long ;;
         remote-backup | read-scaling) can_boot_debian "$1" jq faketime && step "$1" with_program "tests/vm/$1" ;;
         disks)
