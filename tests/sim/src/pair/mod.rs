@@ -9,8 +9,8 @@
 //! An NVMe volume has the same hosts and checks. Its link carries only beats, and it may lack the
 //! partner.
 //!
-//! - `initiator`: the hosts' load, and the checks on what they are told; `rivals`: writes that
-//!   overwrite each other;
+//! - `initiator`: the hosts' load, and the checks on the responses;
+//! - `rivals`: writes to one sector through both gateways;
 //! - `path`: a host's path in either protocol; `iscsi`: its session; `nvme`: its controller, on
 //!   both sides;
 //! - `front`: a gateway's sessions, its link and its take-overs; `back`: the owner's nexuses and
