@@ -94,7 +94,7 @@ long_test() {
         upgrade)
             provide gpg:gpg gpg-agent:gpg-agent zstd:zstd
             provide_cargo_deb
-            can_boot_debian "$1" release-files git history dpkg-shlibdeps cargo-deb && step "$1" tests/vm/upgrade
+            can_boot_debian "$1" release-files git history dpkg-shlibdeps cargo-deb faketime && step "$1" tests/vm/upgrade
             ;;
         arm64)
             provide qemu-aarch64-static:qemu-user-static
