@@ -202,6 +202,47 @@ impl World {
         self.start_node(2);
     }
 
+    /// The disks of both members drop the same write, so they agree on the block's earlier
+    /// contents. They lose power with the gateway, and the stale replica that has the write boots
+    /// last.
+    pub fn lose_one_write_on_both_members(&mut self) {
+        self.open();
+        self.write_and_wait(0, 64, true);
+        self.until("nothing is dirty", |w| w.is_clean());
+        let members = [0, 1].map(|node| self.replicas_of(node)[0]);
+        let old = self.replicas[members[0]].disk.data.durable(DAMAGED).clone();
+        self.write_and_wait(DAMAGED, 1, true);
+        self.until("nothing is dirty", |w| w.is_clean());
+        for replica in members {
+            let data = &mut self.replicas[replica].disk.data;
+            assert_ne!(*data.durable(DAMAGED), old, "the write is at rest");
+            data.replace_durable(DAMAGED, old.clone());
+            let replicas = &mut self.replicas;
+            self.model
+                .on_corrupted(&self.env, replicas, &self.gateways, replica, DAMAGED);
+        }
+        self.kill_node(2, false);
+        self.write_and_wait(NEIGHBOUR, 1, true);
+        self.until("node 2 has left", |w| w.in_sync() == [0, 1]);
+        self.write_and_wait(NEIGHBOUR, 1, true);
+        self.kill_gateway(0);
+        for node in [0, 1] {
+            self.stop_node(node, Stop::PowerCut);
+            self.start_node(node);
+        }
+        self.start_gateway(0);
+        self.want_on(0, true);
+        self.run_for(20 * SECOND);
+        self.read(2, 0, DAMAGED, 1);
+        self.run_for(5 * SECOND);
+        assert!(!self.client_is_idle(2), "the damaged block waits");
+        assert_eq!(self.status(0).wait_code, Some(ReasonCode::RegionsBlocked));
+        self.start_node(2);
+        self.await_replies();
+        self.await_full_redundancy();
+        self.read_and_wait(0, 64);
+    }
+
     /// The stale replicas stay away, and an operator forces the recovery.
     pub fn abandon_stale_replicas(&mut self) {
         self.wait_for_stale_replicas();

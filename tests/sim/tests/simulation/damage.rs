@@ -123,6 +123,19 @@ fn a_block_that_the_only_member_cannot_verify_waits_for_a_stale_replica() {
 }
 
 #[test]
+fn a_write_that_both_members_have_lost_waits_for_a_stale_replica() {
+    for seed in SEEDS {
+        let story = World::lose_one_write_on_both_members;
+        let counters = scenario(Setup::quiet(seed), seed, story).counters;
+        assert_eq!(
+            (counters.recomputed_checksums, counters.medium),
+            (0, 0),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
 fn a_forced_recovery_ends_the_wait_for_stale_replicas() {
     for story in [
         World::abandon_stale_replicas,

@@ -62,8 +62,6 @@ pub struct Region {
     pub checksums_may_lag: bool,
     /// A replica that is not a candidate may be able to verify a block.
     pub has_other_witness: bool,
-    /// The hash of a block of zeroes under this run's key.
-    pub hash_of_zeroes: [u8; 16],
     /// The region was dirty before this run.
     pub was_dirty: bool,
     /// The blocks in which a write failed on every member.
@@ -171,14 +169,15 @@ pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
             }
             continue;
         }
-        plan.needs_witness |=
-            may_wait && !source.is_some_and(|source| is_confirmed(region, source, sources, i));
         match source {
             Some(source) => {
+                // Equal copies prove nothing: disks that drop the same write keep the same bytes.
+                plan.needs_witness |= region.has_other_witness && !source.hashes[i].intact;
                 plan.comparison.repaired += u64::from(faulty && !region.compare_only);
                 plan.copy_block(region, source, candidates, i);
             }
             None => {
+                plan.needs_witness |= may_wait;
                 plan.leaves_bad = true;
                 plan.leave_block_bad(sources, candidates, i);
             }
@@ -317,13 +316,6 @@ fn votes(source: &Candidate, sources: &[&Candidate], i: usize) -> usize {
         .count()
 }
 
-/// Whether block `i` of `source` is known to be something that was written. Two disks do not damage
-/// a block in the same way, except by zeroing it.
-fn is_confirmed(region: &Region, source: &Candidate, sources: &[&Candidate], i: usize) -> bool {
-    let block = &source.hashes[i];
-    block.intact || votes(source, sources, i) > 1 && block.hash != region.hash_of_zeroes
-}
-
 /// The source for block `i`, or `None` if the block is bad on all of them (R7). It is the first of
 /// these that exists:
 ///
@@ -413,25 +405,24 @@ fn matches_members(block: &BlockHash, sources: &[&Candidate], i: usize) -> bool 
 mod tests {
     use super::*;
 
-    const ZEROES: [u8; 16] = [0; 16];
+    /// A copy that fails its checksum.
+    const UNVERIFIED: BlockHash = BlockHash {
+        hash: [1; 16],
+        intact: false,
+        readable: true,
+        allocated: true,
+        sum: KnownSum::Is(7),
+        absent: false,
+    };
 
-    /// Two restarted members hold the same bytes under a wrong checksum, and a third replica is
-    /// away.
-    fn plan_for_equal_copies(hash: [u8; 16]) -> Plan {
-        let hashes = [BlockHash {
-            hash,
-            intact: false,
-            readable: true,
-            allocated: true,
-            sum: KnownSum::Is(7),
-            absent: false,
-        }];
+    /// Plans one block after a power cut, from each member's rank and copy.
+    fn plan_for(members: [(Rank, BlockHash); 2], has_other_witness: bool) -> Plan {
         let member = |slot: usize| Candidate {
             slot,
             id: ReplicaId(uuid::Uuid::from_u128(slot as u128)),
-            hashes: &hashes,
+            hashes: std::slice::from_ref(&members[slot].1),
             zeroes: BlockMask::default(),
-            rank: Rank::RestartedDirty,
+            rank: members[slot].0,
             member: true,
             extra_source: false,
             witness: false,
@@ -445,8 +436,7 @@ mod tests {
             compare_only: false,
             reconciling: true,
             checksums_may_lag: true,
-            has_other_witness: true,
-            hash_of_zeroes: ZEROES,
+            has_other_witness,
             was_dirty: true,
             undefined: BlockMask::default(),
             past_end: BlockMask::default(),
@@ -456,8 +446,17 @@ mod tests {
     }
 
     #[test]
-    fn equal_copies_confirm_each_other_unless_they_are_zeroes() {
-        assert!(!plan_for_equal_copies([1; 16]).needs_witness);
-        assert!(plan_for_equal_copies(ZEROES).needs_witness);
+    fn a_checksum_is_recomputed_only_once_every_replica_has_been_asked() {
+        let bad = BlockHash {
+            readable: false,
+            ..UNVERIFIED
+        };
+        for other in [(Rank::RestartedDirty, UNVERIFIED), (Rank::Intact, bad)] {
+            let members = [(Rank::RestartedDirty, UNVERIFIED), other];
+            assert!(plan_for(members, true).needs_witness, "{other:?}");
+            let plan = plan_for(members, false);
+            assert!(!plan.needs_witness, "{other:?}");
+            assert_eq!(plan.recompute.len(), 1, "{other:?}");
+        }
     }
 }

@@ -473,7 +473,6 @@ impl Run {
             reconciling: reconciler.pending().contains(region),
             checksums_may_lag: reconciler.checksums_may_lag(),
             has_other_witness: reconciler.has_other_witness(region, self.participants),
-            hash_of_zeroes: zeroes::hash_of_zeroes(&self.key),
             was_dirty: self.was_dirty,
             is_layered: self.is_layered,
             undefined: reconciler.undefined_blocks(region),

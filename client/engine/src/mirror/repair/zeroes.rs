@@ -63,7 +63,7 @@ pub fn find(hashes: &[BlockHash], key: &[u8; 32], below: BlockMask) -> BlockMask
 
 /// A replica's hash of a block of zeroes. The checksum is too short to prove that a block holds
 /// them (R7).
-pub fn hash_of_zeroes(key: &[u8; 32]) -> [u8; 16] {
+fn hash_of_zeroes(key: &[u8; 32]) -> [u8; 16] {
     let key = Key(std::array::from_fn(|i| {
         u64::from_le_bytes(key.as_chunks().0[i])
     }));
@@ -135,7 +135,6 @@ mod tests {
             reconciling: false,
             checksums_may_lag: false,
             has_other_witness: false,
-            hash_of_zeroes: [0; 16],
             was_dirty: false,
             undefined: BlockMask::default(),
             is_layered: true,

@@ -219,7 +219,8 @@ pub fn decide(facts: &Facts) -> Decision {
     // cache may have lost that record to damage, so it excludes no other member.
     let may_lack_record =
         |report: Report| report.info.has_layout_7 && report.restarted && !report.info.kept;
-    let keep = if facts.reports(lossless).all(may_lack_record) {
+    let has_no_whole_member = facts.reports(lossless).all(may_lack_record);
+    let keep = if has_no_whole_member {
         usable
     } else {
         lossless
@@ -274,7 +275,7 @@ pub fn decide(facts: &Facts) -> Decision {
         wait_for
     };
     let mut regions = plan_regions(facts, keep, &lists, wait_for);
-    if lossless.is_empty() && !facts.replay_complete {
+    if has_no_whole_member && !lists.suspect.is_empty() && !facts.replay_complete {
         // If the session relies on a replay, every witness is stale, because it may miss that.
         if !(facts.writes_recoverable && facts.has_replay) {
             regions.witnesses = if written_off { keep } else { keep | absent };

@@ -466,3 +466,14 @@ fn every_replica_is_a_witness_after_a_total_cache_loss() {
     assert_eq!(regions.witnesses, mask(&[0]));
     assert_eq!(regions.stale_witnesses, mask(&[1, 2]));
 }
+
+#[test]
+fn in_layout_7_a_member_without_suspect_regions_does_not_replace_the_witnesses() {
+    let regions = |first| {
+        let case = case(&[first, Rebooted, Unreachable]);
+        let case = case.with(1, |r| r.info.has_layout_7 = true);
+        case.plan().regions
+    };
+    assert_eq!(regions(PowerCut).witnesses, mask(&[0, 1, 2]));
+    assert_eq!(regions(Rebooted).witnesses, Mask::EMPTY);
+}
