@@ -11,7 +11,8 @@
 //! - `demand`: the room that a growing volume reserves;
 //! - [`growth`]: the moves that make room for a resize;
 //! - [`jobs`]: whether an operator's request can be met;
-//! - [`progress`]: how far a job has come, and what it waits for.
+//! - [`progress`]: how far a job has come, and what it waits for;
+//! - [`stops`]: what stops if some daemons stop, and the hand-overs that come first.
 
 mod demand;
 pub mod growth;
@@ -24,3 +25,4 @@ pub mod reachability;
 pub mod rebalance;
 pub mod rooms;
 pub mod shortage;
+pub mod stops;
