@@ -1,8 +1,9 @@
 //! Which daemon reaches which, as the daemons' own probes have found.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use proto_base::id::NodeId;
+use proto_base::id::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterView, Principal, address_host};
@@ -33,6 +34,9 @@ pub enum LinkFault {
     Mtu { passes_bytes: u32, mtu_bytes: u32 },
     /// The link works, but many of its probes need retransmissions.
     Lossy,
+    /// The link works, but is far slower than a storage network. Releases up to 0.6.0 would take it
+    /// for a broken link, so it is listed only in fields that they ignore.
+    Slow,
     /// The probe could not run, or only a later release knows the fault.
     #[serde(other)]
     Other,
@@ -56,9 +60,15 @@ pub struct Network {
     pub reporting: Vec<Principal>,
     /// The broken links between those daemons.
     pub broken: Vec<BrokenLink>,
-    /// The links with [`LinkFault::Lossy`]. They are reported, and no decision depends on them.
+    /// The links with [`LinkFault::Lossy`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lossy: Vec<BrokenLink>,
+    /// The links with [`LinkFault::Slow`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub slow: Vec<BrokenLink>,
+    /// [`LinkReport::in_use`] by gateway. Only the leader needs it.
+    #[serde(skip)]
+    pub in_use: BTreeMap<String, BTreeSet<VolumeId>>,
 }
 
 impl Network {
@@ -69,9 +79,9 @@ impl Network {
             .any(|link| link.from == *from && link.to == *to && link.port == port)
     }
 
-    /// The broken links, and then the lossy ones.
+    /// The broken links, and then the lossy and the slow ones.
     pub fn faulty(&self) -> impl Iterator<Item = &BrokenLink> {
-        self.broken.iter().chain(&self.lossy)
+        self.broken.iter().chain(&self.lossy).chain(&self.slow)
     }
 
     /// What keeps a gateway from using a node's replicas. A probe sends its large packet one way,
@@ -171,6 +181,12 @@ pub struct LinkReport {
     /// How long this process's reports have reached a leader without a gap.
     pub reporting_ms: u64,
     pub failing: Vec<FailingProbe>,
+    /// The ports with [`LinkFault::Slow`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow: Vec<FailingProbe>,
+    /// The volumes that this gateway has open and that have an initiator, if it knows them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_use: Option<BTreeSet<VolumeId>>,
 }
 
 /// An unbroken series of failed probes of one port.

@@ -9,6 +9,7 @@ use proto_cluster::level::FeatureLevel;
 
 use crate::demand::reservations;
 use crate::rooms::{Room, is_charged, is_thick, new_area_bytes, unreserved_rooms};
+use crate::verdict::{Verdict, Verdicts};
 
 /// A node and one of its pools.
 pub type Spot = (NodeId, String);
@@ -94,6 +95,7 @@ pub struct Layout<'a> {
     pub classes: PoolClasses<'a>,
     /// The class that each mirror belongs in, unless that is [`PoolClass::Auto`].
     homes: BTreeMap<MirrorId, Home>,
+    verdicts: Verdicts,
     /// New replicas may take the room that resizes have reserved.
     pub(crate) takes_reserved: bool,
 }
@@ -143,6 +145,7 @@ impl<'a> Layout<'a> {
             layered,
             classes,
             homes,
+            verdicts: Verdicts::default(),
             takes_reserved: false,
         };
         let rooms = unreserved_rooms(view, view.volumes.iter());
@@ -192,6 +195,13 @@ impl<'a> Layout<'a> {
             }
         }
         layout
+    }
+
+    /// Makes the targets avoid the hosts whose links are at fault.
+    #[must_use]
+    pub fn heeding(mut self, verdicts: &Verdicts) -> Self {
+        self.verdicts.clone_from(verdicts);
+        self
     }
 
     /// Runs a search that may take the room that resizes have reserved.
@@ -277,8 +287,9 @@ impl<'a> Layout<'a> {
 
     /// The best `allowed` pool for a new replica of the mirror, which may replace `leaving`.
     ///
-    /// It is in the volume's class, is in the zone with the fewest of the mirror's replicas, has no
-    /// problems, and is on the emptiest node. The node of the replica that leaves comes last.
+    /// Its host is not cut off. It is in the volume's class, is in the zone with the fewest of the
+    /// mirror's replicas, has no problems, has the best links, and is on the emptiest node. The node
+    /// of the replica that leaves comes last.
     /// Redundancy matters more than speed, so a pool of another class is better than none.
     pub fn target(
         &self,
@@ -323,10 +334,13 @@ impl<'a> Layout<'a> {
             })?;
             let neighbours = self.neighbours(mirror, leaving, node);
             let fill = self.node_fill(node, name).with(mirror.size);
+            let verdict = self.verdicts.node(node);
             let rank = (
+                verdict == Verdict::CutOff,
                 home.distance(pool.class),
                 neighbours,
                 pool.has_problems,
+                verdict,
                 stays.is_some(),
                 fill,
             );

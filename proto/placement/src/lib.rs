@@ -5,6 +5,8 @@
 //! - [`shortage`]: which pools lack room, and which entries of the trash would free it;
 //! - [`observed`]: what the leader knows about nodes, gateways and sessions;
 //! - [`reachability`]: what broken links mean for placement and for the quorum;
+//! - [`hosts`]: which daemons share a host;
+//! - [`verdict`]: which hosts and links are at fault, and which hand-overs would do harm;
 //! - [`layout`]: how full the pools are, and where a replica fits best;
 //! - [`needs`]: the change that each mirror needs next;
 //! - [`rebalance`]: the moves that even out the cluster;
@@ -16,6 +18,7 @@
 
 mod demand;
 pub mod growth;
+pub mod hosts;
 pub mod jobs;
 pub mod layout;
 pub mod needs;
@@ -26,3 +29,4 @@ pub mod rebalance;
 pub mod rooms;
 pub mod shortage;
 pub mod stops;
+pub mod verdict;

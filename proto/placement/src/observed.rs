@@ -8,6 +8,7 @@ use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
 use crate::reachability::{is_cut_off_for_data, separated_members};
+use crate::verdict::{Verdicts, judge};
 
 /// The metadata, and the liveness that only the leader knows.
 #[derive(Clone, Debug)]
@@ -20,6 +21,9 @@ pub struct ObservedCluster<'a> {
     /// The pairs of members between which raft does not work, in both orders.
     #[doc(hidden)]
     pub separated: BTreeSet<(NodeId, NodeId)>,
+    /// The hosts whose links are at fault.
+    #[doc(hidden)]
+    pub verdicts: Verdicts,
     /// The gateways that the leader hears, and whether each supports changes of a mirror's
     /// definition.
     pub gateways: BTreeMap<String, bool>,
@@ -93,6 +97,7 @@ impl<'a> ObservedCluster<'a> {
                 .filter(|id| !is_cut_off_for_data(&status.view, &status.network, *id))
                 .collect(),
             separated: separated_members(&status.network),
+            verdicts: judge(&status.view, &status.network),
             gateways: gateways
                 .map(|gateway| (gateway.name.clone(), is_able(gateway)))
                 .collect(),
@@ -200,8 +205,8 @@ impl<'a> ObservedCluster<'a> {
         }
     }
 
-    /// The gateways that may open the volume for maintenance. A remote gateway is the last resort,
-    /// and only for a volume that it was the last to open.
+    /// The gateways that may open the volume for maintenance, on the best connected hosts. A remote
+    /// gateway is the last resort, and only for a volume that it was the last to open.
     pub fn caretakers(&self, volume: &VolumeInfo) -> Vec<&String> {
         let able = self
             .gateways
@@ -220,7 +225,9 @@ impl<'a> ObservedCluster<'a> {
                 .get(&restore.backup.repository)
         });
         let able = able.filter(|name| repository.is_none_or(|it| it.gateways.contains(*name)));
-        let (mut remote, near): (Vec<_>, Vec<_>) = able.partition(|name| self.view.is_remote(name));
+        let (mut remote, mut near): (Vec<_>, Vec<_>) =
+            able.partition(|name| self.view.is_remote(name));
+        self.verdicts.keep_best_gateways(&mut near);
         remote.retain(|name| match &volume.session.state {
             SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => {
                 gateway == *name

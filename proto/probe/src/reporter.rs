@@ -67,6 +67,8 @@ impl Reporter {
                 from: self.own.clone(),
                 reporting_ms: (now - start).as_millis() as u64,
                 failing: failing(),
+                slow: Vec::new(),
+                in_use: None,
             };
             self.leader = self.send(view, member, &report).await;
             if self.leader.is_some() {

@@ -75,6 +75,7 @@ impl LinkTable {
             reporting,
             broken,
             lossy,
+            ..Network::default()
         }
     }
 }
@@ -110,6 +111,8 @@ mod tests {
                     from,
                     reporting_ms,
                     failing,
+                    slow: Vec::new(),
+                    in_use: None,
                 },
             );
         }

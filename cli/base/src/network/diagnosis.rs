@@ -158,6 +158,7 @@ pub(super) fn fault_words(fault: LinkFault) -> &'static str {
         LinkFault::Unresolved => "unresolved",
         LinkFault::Mtu { .. } => "mtu",
         LinkFault::Lossy => "lossy",
+        LinkFault::Slow => "slow",
         LinkFault::Other => "failed",
     }
 }

@@ -20,8 +20,10 @@ use node_metadata::{Answer, Command, Metadata, Proposal};
 use proto_base::id::*;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
+use proto_cluster::network::Network;
 use proto_placement::observed::ObservedCluster;
 use proto_placement::rooms::rooms;
+use proto_placement::verdict::judge;
 use uuid::Uuid;
 
 use super::Scheduler;
@@ -33,6 +35,7 @@ struct Rig {
     scheduler: Scheduler,
     now_ms: u64,
     down: BTreeSet<NodeId>,
+    network: Network,
     /// Copies finish. Otherwise new replicas stay outside the in-sync set.
     copies_finish: bool,
 }
@@ -45,6 +48,7 @@ impl Rig {
             scheduler: Default::default(),
             now_ms: 0,
             down: BTreeSet::new(),
+            network: Network::default(),
             copies_finish: true,
         };
         let member = |n| Member {
@@ -186,6 +190,7 @@ impl Rig {
                 .collect(),
             gateways: [("g".to_owned(), true)].into(),
             separated: BTreeSet::new(),
+            verdicts: judge(view, &self.network),
             below_snapshots: BTreeSet::new(),
             blocked: BTreeSet::new(),
             sessions: open.map(|volume| (volume.id, BTreeMap::new())).collect(),
