@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::compatibility::Word;
-use crate::values::{BackgroundShare, Bandwidth, DelayMs};
+use crate::values::{BackgroundShare, Bandwidth, DelayMs, ShutdownWaitMs};
 
 /// `degraded`: something is missing, but I/O continues. `waiting`: some I/O is blocked.
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
@@ -62,6 +62,8 @@ pub struct Settings {
     pub background_share: u64,
     /// The time between two scrubs of a volume.
     pub scrub_every_ms: u64,
+    /// How long a host that shuts down may keep serving other hosts.
+    pub shutdown_wait_ms: u64,
     /// How long the trash keeps a deleted volume. 0 is off.
     pub trash_ms: u64,
     pub feature_level: u8,
@@ -75,6 +77,7 @@ pub struct SettingsChange {
     pub rebuild_limit: Option<Bandwidth>,
     pub background_share: Option<BackgroundShare>,
     pub scrub_every_ms: Option<DelayMs>,
+    pub shutdown_wait_ms: Option<ShutdownWaitMs>,
     /// At most 366 days. 0 turns the trash off.
     pub trash_ms: Option<DelayMs>,
 }

@@ -65,6 +65,7 @@ numbers! {
     InitiatorTimeoutSecs: widen(cluster::INITIATOR_TIMEOUTS_SECS), 1, "The time within which a silent initiator is dropped.";
     DelayMs: 0..=MAX_UNIX_MS, 1_000, "A time in milliseconds. 0 is never.";
     BackgroundShare: cluster::HealingSettings::BACKGROUND_SHARES, 1, "The percentage of a busy disk's time for background work.";
+    ShutdownWaitMs: cluster::HealingSettings::SHUTDOWN_WAITS_MS, 1, "How long a host that shuts down may keep serving other hosts.";
     MirrorNumber: 0..=MAX_MIRRORS as u64 - 1, 1, "A mirror's position in the stripe, from 0.";
     TtlMs: 1_000..=cluster::MAX_API_TOKEN_TTL_MS, 1, "How long a token is valid.";
     PeriodMs: Schedule::MIN_EVERY_MS..=Schedule::MAX_EVERY_MS, 1, "A time in milliseconds.";

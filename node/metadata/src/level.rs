@@ -60,6 +60,11 @@ impl Command {
                 HealingCommand::Relocate { .. } | HealingCommand::StartDegraded { .. },
             ) => FeatureLevel::DEGRADED_CREATION,
             Self::Healing(HealingCommand::Configure(update))
+                if update.shutdown_wait_ms.is_some() =>
+            {
+                FeatureLevel::JOINT_SHUTDOWN
+            }
+            Self::Healing(HealingCommand::Configure(update))
                 if update.background_share.is_some() =>
             {
                 FeatureLevel::BACKGROUND_SHARE

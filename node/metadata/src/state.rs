@@ -164,7 +164,10 @@ impl Metadata {
                 .report(node, pools, &self.members, change)
                 .map(done),
             Command::RegisterGateway { gateway } => {
-                self.gateways.register(gateway, change).map(done)
+                let daemon = Principal::Gateway(gateway.name.clone());
+                self.gateways.register(gateway, change)?;
+                self.members.set_shutting_down(daemon, false, change);
+                Ok(Answer::Done)
             }
             Command::RemoveGateway { name } => self.remove_gateway(name, change),
             Command::CreateVolume {

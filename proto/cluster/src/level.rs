@@ -64,7 +64,7 @@ impl FeatureLevel {
     /// Backup repositories and their jobs.
     pub const BACKUPS: Self = Self(4);
     /// The highest level that this build supports.
-    pub const SUPPORTED: Self = Self(6);
+    pub const SUPPORTED: Self = Self(7);
 
     /// Reads a level from a message. md99 0.1.0 leaves the field at 0.
     pub fn from_wire(level: u32) -> Self {
@@ -127,6 +127,9 @@ impl FeatureLevel {
     pub const SHARES: Self = Self(6);
     /// Muted findings, a notifier's CA and heartbeat, and the causes of a disk's failure.
     pub const FINDING_EVIDENCE: Self = Self(6);
+    /// Daemons record that their hosts shut down, and wait for each other. An owner hands a block
+    /// volume to its partner.
+    pub const JOINT_SHUTDOWN: Self = Self(7);
 
     /// Checks that a cluster at this level may use `feature`, which level `needed` introduces.
     ///

@@ -26,6 +26,9 @@ pub struct SetClusterArgs {
     /// Scrub each volume this often, such as 30d, or `never`
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     scrub_every: Option<u64>,
+    /// How long a host that shuts down may keep serving other hosts, from 1s to 20m
+    #[arg(long, value_name = "TIME", value_parser = shutdown_time)]
+    shutdown_wait: Option<u64>,
     /// Keep deleted volumes recoverable for this long, such as 1d, or `off`
     #[arg(long, value_name = "TIME", value_parser = trash_time)]
     trash: Option<u64>,
@@ -64,6 +67,13 @@ fn trash_time(text: &str) -> Result<u64, String> {
         })
 }
 
+fn shutdown_time(text: &str) -> Result<u64, String> {
+    milliseconds(text)
+        .ok()
+        .filter(|ms| HealingSettings::SHUTDOWN_WAITS_MS.contains(ms))
+        .ok_or_else(|| "expected a time from 1s to 20m, such as 3m".to_owned())
+}
+
 fn share(text: &str) -> Result<u64, String> {
     match text.strip_suffix('%').unwrap_or(text).parse() {
         Ok(percent) if HealingSettings::BACKGROUND_SHARES.contains(&percent) => Ok(percent),
@@ -84,6 +94,7 @@ pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
         rebuild_limit,
         background_share,
         scrub_every: scrub_every_ms,
+        shutdown_wait: shutdown_wait_ms,
         trash,
         json,
     } = args;
@@ -97,11 +108,13 @@ pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
             rebuild_limit,
             scrub_every_ms,
             background_share,
+            shutdown_wait_ms,
         })
         .await?;
     if json {
         let mut value = serde_json::json!(settings);
         value["background_share"] = settings.background_percent().into();
+        value["shutdown_wait_ms"] = settings.shutdown_limit_ms().into();
         value["trash_ms"] = serde_json::json!(trash_ms);
         render::json(&value);
         return Ok(());
@@ -122,6 +135,10 @@ pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
             format!("{}%", settings.background_percent()),
         ],
         ["scrub-every".to_owned(), time(settings.scrub_every_ms)],
+        [
+            "shutdown-wait".to_owned(),
+            time(Some(settings.shutdown_limit_ms())),
+        ],
         [
             "trash".to_owned(),
             trash_ms.map_or("off".to_owned(), |ms| time(Some(ms))),

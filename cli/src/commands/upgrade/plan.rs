@@ -14,13 +14,15 @@ pub(super) const DASHBOARD: &str = "md99-dashboard.service";
 pub(super) const HELM_ADVICE: &str = "upgrade a cluster in Kubernetes with `helm upgrade`";
 
 /// The first release that supports each feature level.
-const FIRST_RELEASES: [(FeatureLevel, Release); 6] = [
+const FIRST_RELEASES: [(FeatureLevel, Release); 7] = [
     (FeatureLevel::BASE, [0, 1, 0]),
     (FeatureLevel::LAYOUT_4, [0, 2, 0]),
     (FeatureLevel::MEMBERSHIP, [0, 3, 0]),
     (FeatureLevel::SNAPSHOTS, [0, 4, 0]),
     (FeatureLevel::TENANT_LIMITS, [0, 5, 0]),
     (FeatureLevel::LAYOUT_7, [0, 6, 0]),
+    // No release has this level yet, so this is the version of the builds that have it.
+    (FeatureLevel::JOINT_SHUTDOWN, [0, 6, 0]),
 ];
 
 /// Refuses packages of several releases, and a release that cannot run at the cluster's feature

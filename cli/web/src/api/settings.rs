@@ -23,12 +23,14 @@ async fn show(admin: &Admin) -> Answer<Json<Settings>> {
         rebuild_limit,
         scrub_every_ms,
         background_share,
+        shutdown_wait_ms,
     } = view.healing.settings;
     Ok(Json(Settings {
         rebuild_after_ms: rebuild_after_ms.unwrap_or(0),
         rebuild_limit: rebuild_limit.unwrap_or(0),
         scrub_every_ms: scrub_every_ms.unwrap_or(0),
         background_share: background_share.unwrap_or(HealingSettings::BACKGROUND_SHARE),
+        shutdown_wait_ms: shutdown_wait_ms.unwrap_or(HealingSettings::SHUTDOWN_WAIT_MS),
         trash_ms: view.trash_ms,
         feature_level: view.feature_level.0,
     }))
@@ -53,6 +55,7 @@ async fn change_settings(
         rebuild_limit: body.rebuild_limit.map(|it| it.0),
         scrub_every_ms: body.scrub_every_ms.map(|it| it.0),
         background_share: body.background_share.map(|it| it.0),
+        shutdown_wait_ms: body.shutdown_wait_ms.map(|it| it.0),
     };
     if let Some(keep_ms) = body.trash_ms {
         admin.set_trash_time(keep_ms.0).await?;

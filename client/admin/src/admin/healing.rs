@@ -106,6 +106,13 @@ impl Admin {
                     "the background share",
                 )?;
             }
+            if update.shutdown_wait_ms.is_some() {
+                require_level(
+                    &view,
+                    FeatureLevel::JOINT_SHUTDOWN,
+                    "the limit of a shutdown",
+                )?;
+            }
             let set = self.control.set_cluster(update).await;
             set.map_err(|error| Error::control("changing the cluster's settings", &error))?;
             Ok(self.status().await?.view.healing.settings)

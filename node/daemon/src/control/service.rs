@@ -17,6 +17,7 @@ mod recovery;
 mod remote;
 mod reservations;
 mod security;
+mod shutdown;
 mod snapshots;
 mod stats;
 

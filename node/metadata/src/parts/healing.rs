@@ -36,6 +36,7 @@ impl Healing {
             rebuild_limit: merge(update.rebuild_limit, old.rebuild_limit),
             scrub_every_ms: merge(update.scrub_every_ms, old.scrub_every_ms),
             background_share: update.background_share.or(old.background_share),
+            shutdown_wait_ms: update.shutdown_wait_ms.or(old.shutdown_wait_ms),
         };
         check_settings(&new)?;
         self.state.settings = new;
@@ -131,6 +132,9 @@ fn check_settings(settings: &HealingSettings) -> Result<(), Refused> {
     }
     if !HealingSettings::BACKGROUND_SHARES.contains(&settings.background_percent()) {
         return Err(BadValue::BackgroundShare.into());
+    }
+    if !HealingSettings::SHUTDOWN_WAITS_MS.contains(&settings.shutdown_limit_ms()) {
+        return Err(BadValue::ShutdownWait.into());
     }
     if settings
         .rebuild_limit

@@ -263,6 +263,16 @@ impl Members {
         Ok(())
     }
 
+    pub(crate) fn set_shutting_down(&mut self, daemon: Principal, on: bool, change: &mut Change) {
+        let marks = &mut self.state.shutting_down;
+        let has_changed = if on {
+            marks.insert(daemon)
+        } else {
+            marks.remove(&daemon)
+        };
+        change.mark_if(has_changed);
+    }
+
     fn delete(&mut self, id: NodeId) {
         let Some(member) = self.by_id.remove(&id) else {
             return;
@@ -274,6 +284,9 @@ impl Members {
         state
             .duplicates
             .retain(|report| report.node != id && report.observer != id);
+        state
+            .shutting_down
+            .retain(|daemon| daemon.member_id() != Some(id));
         state.removed.push(RemovedMember {
             id,
             name: member.name,
@@ -351,6 +364,10 @@ impl Members {
                 FeatureLevel::DUPLICATE_MEMBERS,
             ),
             (!state.pool_classes.is_empty(), FeatureLevel::POOL_CLASSES),
+            (
+                !state.shutting_down.is_empty(),
+                FeatureLevel::JOINT_SHUTDOWN,
+            ),
         ];
         if uses
             .into_iter()

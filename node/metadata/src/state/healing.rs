@@ -312,6 +312,14 @@ impl Metadata {
                 FeatureLevel::BACKGROUND_SHARE
             )));
         }
+        if self.healing.view().settings.shutdown_wait_ms.is_some()
+            && self.feature_level < FeatureLevel::JOINT_SHUTDOWN
+        {
+            return Err(BadSnapshot::senseless(format!(
+                "the limit of a shutdown needs feature level {}",
+                FeatureLevel::JOINT_SHUTDOWN
+            )));
+        }
         let mut mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         let is_used = !is_default(&self.healing)
             || self.volumes.iter().any(|volume| {

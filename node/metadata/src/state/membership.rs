@@ -7,6 +7,7 @@
 
 mod adoption;
 mod pools;
+mod shutdown;
 
 use std::collections::BTreeMap;
 
@@ -60,6 +61,9 @@ pub enum MembershipCommand {
         observer: NodeId,
         found: Vec<DuplicateMember>,
     },
+    /// Records whether the host of a member or a gateway shuts down.
+    #[doc(hidden)]
+    SetShuttingDown { daemon: Principal, on: bool },
 }
 
 impl MembershipCommand {
@@ -75,6 +79,7 @@ impl MembershipCommand {
             Self::SetPoolClass(_) => FeatureLevel::POOL_CLASSES,
             Self::Adopt { .. } => FeatureLevel::POOL_ADOPTION,
             Self::ReportDuplicates { .. } => FeatureLevel::DUPLICATE_MEMBERS,
+            Self::SetShuttingDown { .. } => FeatureLevel::JOINT_SHUTDOWN,
         }
     }
 }
@@ -145,6 +150,9 @@ impl Metadata {
             MembershipCommand::Adopt { former, join } => self.adopt(former, *join, change)?,
             MembershipCommand::ReportDuplicates { observer, found } => {
                 self.members.report_duplicates(observer, found, change)?
+            }
+            MembershipCommand::SetShuttingDown { daemon, on } => {
+                self.set_shutting_down(daemon, on, change)?
             }
         }
         Ok(Answer::Done)

@@ -115,23 +115,24 @@ impl Metadata {
         step: ShareStep,
         change: &mut Change,
     ) -> Result<Answer, Refused> {
+        let any_volume_yields = self.feature_level >= FeatureLevel::JOINT_SHUTDOWN;
         let volume = self.volumes.owned(volume, epoch)?;
-        let Some(share) = &mut volume.options.share else {
-            let volume = volume.name.clone();
-            return Err(BadValue::NotAShare { volume }.into());
-        };
-        match step {
-            ShareStep::Prepared { checked_ip } => {
+        match (step, &mut volume.options.share) {
+            (ShareStep::Prepared { checked_ip }, Some(share)) => {
                 change.set(&mut share.is_blank, false);
                 change.set(&mut share.checked_ip, checked_ip);
             }
-            ShareStep::Yield => {
+            (ShareStep::Yield, share) if share.is_some() || any_volume_yields => {
                 // A repeated request must not swap the roles back.
                 let is_owner = volume.export.as_deref() == volume.session.owner();
                 if is_owner && let Some(partner) = volume.partner().map(str::to_owned) {
                     assign(volume, Some(partner), volume.export.clone());
                     change.mark();
                 }
+            }
+            _ => {
+                let volume = volume.name.clone();
+                return Err(BadValue::NotAShare { volume }.into());
             }
         }
         Ok(Answer::Done)

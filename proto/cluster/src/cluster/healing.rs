@@ -60,15 +60,27 @@ pub struct HealingSettings {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub background_share: Option<u64>,
+    /// How long a host that shuts down may keep serving other hosts; `None` means the default.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_wait_ms: Option<u64>,
 }
 
 #[doc(hidden)]
 impl HealingSettings {
+    pub const SHUTDOWN_WAITS_MS: std::ops::RangeInclusive<u64> = 1_000..=Self::MAX_SHUTDOWN_WAIT_MS;
+    /// systemd forces the power off after 30 minutes.
+    pub const MAX_SHUTDOWN_WAIT_MS: u64 = 20 * 60 * 1_000;
+    pub const SHUTDOWN_WAIT_MS: u64 = 180_000;
     pub const BACKGROUND_SHARES: std::ops::RangeInclusive<u64> = 1..=100;
     pub const BACKGROUND_SHARE: u64 = 25;
 
     pub fn background_percent(&self) -> u64 {
         self.background_share.unwrap_or(Self::BACKGROUND_SHARE)
+    }
+
+    pub fn shutdown_limit_ms(&self) -> u64 {
+        self.shutdown_wait_ms.unwrap_or(Self::SHUTDOWN_WAIT_MS)
     }
 }
 
@@ -86,6 +98,7 @@ impl Default for HealingSettings {
             rebuild_limit: None,
             scrub_every_ms: Some(Self::SCRUB_EVERY_MS),
             background_share: None,
+            shutdown_wait_ms: None,
         }
     }
 }
@@ -103,6 +116,10 @@ pub struct SettingsUpdate {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub background_share: Option<u64>,
+    /// It cannot be turned off.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_wait_ms: Option<u64>,
 }
 
 /// A node, or one of its pools.

@@ -43,6 +43,11 @@ pub struct MembershipView {
     /// The members that run twice, as each of their peers last reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<DuplicateMember>,
+    /// The members and gateways whose hosts have begun to shut down. A daemon's next start removes
+    /// it. Needs feature level 7.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub shutting_down: BTreeSet<super::Principal>,
 }
 
 /// A member that runs as two processes, because its state was copied.

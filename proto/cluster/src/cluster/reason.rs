@@ -56,6 +56,8 @@ words! {
         ClockSkew = "clock-skew",
         HostUnreported = "host-unreported",
         UnitDisabled = "unit-disabled",
+        ShuttingDown = "shutting-down",
+        ShutdownGuardUnarmed = "shutdown-guard-unarmed",
 
         // The network.
         LinkBroken = "link-broken",

@@ -94,7 +94,8 @@ impl ShareChange {
 pub enum ShareStep {
     /// The volume has its file system, and no other host answers at the floating address.
     Prepared { checked_ip: Option<IpAddr> },
-    /// The owner's host cannot run a server, so the partner becomes the owner.
+    /// The partner becomes the owner, because the owner's host cannot run a server or shuts down.
+    /// From feature level 7, the owner of a block volume may ask for this too.
     Yield,
 }
 

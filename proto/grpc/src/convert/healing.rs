@@ -12,6 +12,7 @@ impl TryFrom<pb::HealingView> for HealingView {
                 rebuild_limit: settings.rebuild_limit.and_then(present),
                 scrub_every_ms: settings.scrub_every_ms.and_then(present),
                 background_share: settings.background_share.and_then(present),
+                shutdown_wait_ms: settings.shutdown_wait_ms.and_then(present),
             });
         let zone =
             |(node, zone): (u64, String)| check_name("zone", &zone).map(|()| (NodeId(node), zone));
@@ -30,6 +31,7 @@ impl From<HealingView> for pb::HealingView {
             rebuild_limit,
             scrub_every_ms,
             background_share,
+            shutdown_wait_ms,
         } = view.settings;
         Self {
             settings: Some(pb::HealingSettings {
@@ -37,6 +39,7 @@ impl From<HealingView> for pb::HealingView {
                 rebuild_limit,
                 scrub_every_ms,
                 background_share,
+                shutdown_wait_ms,
             }),
             zones: view
                 .zones
@@ -56,6 +59,7 @@ impl From<pb::HealingSettings> for SettingsUpdate {
             rebuild_limit,
             scrub_every_ms,
             background_share,
+            shutdown_wait_ms,
         }: pb::HealingSettings,
     ) -> Self {
         Self {
@@ -63,6 +67,7 @@ impl From<pb::HealingSettings> for SettingsUpdate {
             rebuild_limit,
             scrub_every_ms,
             background_share,
+            shutdown_wait_ms,
         }
     }
 }
@@ -73,6 +78,7 @@ impl From<SettingsUpdate> for pb::HealingSettings {
             rebuild_limit,
             scrub_every_ms,
             background_share,
+            shutdown_wait_ms,
         }: SettingsUpdate,
     ) -> Self {
         Self {
@@ -80,6 +86,7 @@ impl From<SettingsUpdate> for pb::HealingSettings {
             rebuild_limit,
             scrub_every_ms,
             background_share,
+            shutdown_wait_ms,
         }
     }
 }

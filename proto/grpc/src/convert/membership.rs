@@ -154,6 +154,15 @@ impl TryFrom<pb::MembershipView> for MembershipView {
             pool_changes: pool_changes.collect::<Checked<_>>()?,
             pool_classes: all(pb.pool_classes)?,
             duplicates: duplicates.collect::<Checked<_>>()?,
+            shutting_down: pb
+                .shutting_down
+                .iter()
+                .map(|daemon| {
+                    daemon
+                        .parse()
+                        .map_err(|why: String| BadMessage::new("daemon", why))
+                })
+                .collect::<Checked<_>>()?,
         })
     }
 }
@@ -198,6 +207,7 @@ impl From<MembershipView> for pb::MembershipView {
             pool_changes: v.pool_changes.into_iter().map(change).collect(),
             pool_classes: into_all(v.pool_classes),
             duplicates: v.duplicates.into_iter().map(duplicate).collect(),
+            shutting_down: v.shutting_down.iter().map(Principal::path).collect(),
         }
     }
 }

@@ -83,6 +83,7 @@ impl From<HostReport> for pb::HostReport {
             build: h.build.unwrap_or_default(),
             sent_unix_ms: h.sent_unix_ms,
             reasons: into_all(h.reasons),
+            shutdown: None,
         }
     }
 }

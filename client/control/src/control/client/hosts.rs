@@ -16,6 +16,20 @@ fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
 }
 
 impl ControlClient {
+    /// Records that this gateway's host has begun to shut down. Its next registration clears that.
+    #[doc(hidden)]
+    pub fn mark_shutting_down<'a>(&'a self, gateway: &'a str) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let message = pb::HostReport {
+                daemon: Principal::Gateway(gateway.to_owned()).path(),
+                shutdown: Some(self.new_request().await?.into()),
+                ..pb::HostReport::default()
+            };
+            let done = call!(self, HostsClient::report_host(message)).await?;
+            Ok(self.done(done))
+        })
+    }
+
     /// Reports on the host of this gateway to the leader, with the `faults` that the caller has
     /// found. Never returns.
     #[doc(hidden)]

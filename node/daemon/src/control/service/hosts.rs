@@ -26,13 +26,17 @@ struct Entry {
     build: Option<String>,
 }
 
-/// The last report of each member and gateway.
 #[derive(Default)]
-pub(super) struct HostTable(Mutex<BTreeMap<Principal, Entry>>);
+pub(super) struct HostTable {
+    /// The last report of each member and gateway.
+    reports: Mutex<BTreeMap<Principal, Entry>>,
+    /// What this member reports about its host's shutdown guard.
+    pub guard_fault: tokio::sync::watch::Sender<Option<Reason>>,
+}
 
 impl HostTable {
     fn current(&self) -> MutexGuard<'_, BTreeMap<Principal, Entry>> {
-        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         reports.retain(|_, entry| entry.arrived.elapsed() < MAX_AGE);
         reports
     }
@@ -118,6 +122,9 @@ impl Services {
             let mut report =
                 host_check::report(own.clone(), Some(self.config.dir.clone()), &self.tls).await;
             report.reasons.extend(finding);
+            report
+                .reasons
+                .extend(self.hosts.guard_fault.borrow().clone());
             self.hosts.record(report.clone());
             let addr = self.other_leader();
             leader.take_if(|(known, _)| Some(&*known) != addr.as_ref());
@@ -145,12 +152,18 @@ impl Services {
 impl Hosts for Services {
     async fn report_host(&self, rpc: Rpc<pb::HostReport>) -> Answer<pb::Done> {
         let sender = caller(&rpc);
-        let report = HostReport::try_from(rpc.into_inner()).map_err(bad)?;
+        let mut message = rpc.into_inner();
+        let shutdown_request = message.shutdown.take();
+        let report = HostReport::try_from(message).map_err(bad)?;
         if sender
             .principal()
             .is_some_and(|sender| *sender != report.daemon)
         {
             return Err(Denied::forbidden(&sender, "report on another daemon's host").into());
+        }
+        if shutdown_request.is_some() {
+            let mark = shutdown::mark(report.daemon, true);
+            return self.done(shutdown_request, mark).await;
         }
         let shown = self.handle()?.shown().borrow().clone();
         if shown
