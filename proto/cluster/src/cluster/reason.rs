@@ -64,6 +64,7 @@ words! {
         HostUnreachable = "host-unreachable",
         MtuMismatch = "mtu-mismatch",
         PacketLoss = "packet-loss",
+        LinkSlow = "link-slow",
 
         // A pool.
         PoolFull = "pool-full",
