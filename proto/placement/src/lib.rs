@@ -10,6 +10,7 @@
 //! - [`layout`]: how full the pools are, and where a replica fits best;
 //! - [`needs`]: the change that each mirror needs next;
 //! - [`rebalance`]: the moves that even out the cluster;
+//! - [`pairs`]: the partner of a volume's owner, and the changes that spread pairs over zones;
 //! - `demand`: the room that a growing volume reserves;
 //! - [`growth`]: the moves that make room for a resize;
 //! - [`jobs`]: whether an operator's request can be met;
@@ -23,6 +24,7 @@ pub mod jobs;
 pub mod layout;
 pub mod needs;
 pub mod observed;
+pub mod pairs;
 pub mod progress;
 pub mod reachability;
 pub mod rebalance;

@@ -1,6 +1,6 @@
-//! What `status` says about rebuilds, replica moves, zones and scrubs.
+//! What `status` says about rebuilds, replica moves and scrubs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client_admin::admin::state::goal_words;
@@ -58,7 +58,6 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     }
     for volume in &volumes {
         add_redundancy(status, &cluster, volume, outage.is_empty(), report);
-        add_zones(view, volume, report);
     }
     let json = json!({
         "settings": view.healing.settings,
@@ -195,33 +194,6 @@ fn add_redundancy(
     };
     if !report.lines.contains(&line) {
         report.line(line);
-    }
-}
-
-fn add_zones(view: &ClusterView, volume: &VolumeInfo, report: &mut Report) {
-    let shared_zone = |mirror: &MirrorInfo| {
-        let nodes: BTreeSet<_> = mirror.replicas.iter().map(|replica| replica.node).collect();
-        let mut seen = BTreeSet::new();
-        nodes
-            .iter()
-            .filter_map(|node| view.healing.zones.get(node))
-            .find(|zone| !seen.insert(*zone))
-    };
-    let shared: Vec<_> = volume
-        .mirrors
-        .iter()
-        .filter(|m| m.healing.change.is_none())
-        .filter_map(shared_zone)
-        .collect();
-    if let Some(zone) = shared.first() {
-        let count = shared.len();
-        let stripes = volume.stripes();
-        let what =
-            format!("{count} of {stripes} mirrors have several replicas in one zone ({zone})");
-        let next = "add a node in another zone if there are too few, and run `cluster rebalance`";
-        report
-            .problem(Health::Healthy, ReasonCode::ZoneShared, what, next)
-            .affecting(&volume.name, Impact::Implied);
     }
 }
 

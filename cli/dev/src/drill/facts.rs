@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
 use proto_cluster::cluster::{ClusterStatus, ClusterView, Role, VolumeInfo, VolumeState};
+use proto_placement::stops::{Daemons, Dependencies};
 
 use crate::config::Cluster;
 use crate::dev::layout::Kind;
@@ -66,14 +67,19 @@ impl Facts {
         daemons: &[Daemon],
         scratch: Volume,
     ) -> Self {
+        let needs = Dependencies::of(status);
         let mut volumes = Vec::new();
         for info in &status.view.volumes {
             if info.state != VolumeState::Deleting && info.name != scratch.name {
                 let in_use = volume::initiators(cluster, info)
                     .await
                     .map_or(true, |names| !names.is_empty());
+                // A partner counts only if the volume would survive its owner.
+                let owner = Daemons::gateway(info.export.as_deref().unwrap_or_default());
+                let fails_over = !needs.losses(&owner).iter().any(|it| it.stops(info.id));
                 volumes.push(Volume {
                     in_use,
+                    partner: info.partner().filter(|_| fails_over).map(str::to_owned),
                     ..Volume::of(&status.view, info)
                 });
             }

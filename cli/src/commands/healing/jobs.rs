@@ -134,10 +134,15 @@ pub(super) async fn drain_pool(admin: &Admin, args: DrainPoolArgs) -> Outcome {
 
 pub(super) async fn rebalance(admin: &Admin, args: RebalanceArgs) -> Outcome {
     if !args.dry_run {
+        if !args.job.cancel {
+            admin.spread_partners().await?;
+        }
         return run(admin, JobRequest::Rebalance, &args.job).await;
     }
     let current = admin.status().await?;
     let down = down_nodes(&current);
+    let mut partners = proto_placement::pairs::partner_moves(&current);
+    partners.retain(|planned| !planned.needs_key);
     let view = current.view;
     let moves = proto_placement::rebalance::plan(&view, MAX_ESTIMATED_MOVES);
     let described = moves.iter().filter_map(|planned| {
@@ -157,10 +162,23 @@ pub(super) async fn rebalance(admin: &Admin, args: RebalanceArgs) -> Outcome {
     });
     if args.json {
         let entry = |(volume, mirror, size, from, to)| json!({ "volume": volume, "mirror": mirror, "size": size, "from": from, "to": to });
-        render::json(&json!({ "moves": described.map(entry).collect::<Vec<_>>() }));
-    } else if moves.is_empty() {
+        let partners = partners
+            .iter()
+            .map(|it| json!({ "volume": it.name, "from": it.from, "to": it.to }));
+        render::json(
+            &json!({ "moves": described.map(entry).collect::<Vec<_>>(), "partners": partners.collect::<Vec<_>>() }),
+        );
+        return Ok(());
+    }
+    for planned in &partners {
+        render::line(format!(
+            "{} would replace {} as the partner of volume {}",
+            planned.to, planned.from, planned.name
+        ));
+    }
+    if moves.is_empty() && partners.is_empty() {
         render::line(format!("{}: no move would improve it", balance(&down)));
-    } else {
+    } else if !moves.is_empty() {
         let rows = described.map(|(name, mirror, bytes, from, to)| {
             [
                 name.clone(),

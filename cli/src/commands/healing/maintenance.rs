@@ -1,16 +1,12 @@
 //! `cluster maintenance`.
 
 use clap::{Args, ValueEnum};
-use client_admin::admin::{
-    Admin, ExportVolume, GatewayRequest, ready_share_partner, share_state, state,
-};
-use proto_cluster::cluster::{ClusterStatus, GatewayInfo, Member, VolumeInfo, address_host};
-use proto_placement::observed::ObservedCluster;
+use client_admin::admin::{Admin, state};
+use proto_placement::stops::{Loss, Obstacle};
 use serde_json::json;
 
 use crate::failure::Outcome;
 use crate::render;
-use crate::status::{shares, stop_risks};
 
 /// `cluster maintenance`.
 #[derive(Debug, Args)]
@@ -26,8 +22,8 @@ pub struct MaintenanceArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Switch {
-    /// Do not rebuild the node's replicas, however long it is away, and move its host's shares to
-    /// their partners
+    /// Do not rebuild the node's replicas, however long it is away, and hand its host's volumes and
+    /// shares to their partners
     On,
     /// Rebuild them again after `rebuild-after`
     Off,
@@ -40,24 +36,17 @@ pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
             .await?;
     }
     if args.state == Some(Switch::On) {
-        let moved = move_shares(admin, &args.node).await;
+        let moved = admin.hand_over_from(&args.node).await;
         moved.map_err(|failure| failure.and("; the maintenance itself is on"))?;
     }
-    let status = admin.status().await?;
+    let status = admin.status_with_gateways().await?;
     let member = state::member(&status.view, &args.node)?;
     let node = member.id;
     let name = &member.name;
     let is_on = status.view.healing.maintenance.contains(&node);
-    let mut risks = stop_risks(&ObservedCluster::of(&status), node);
-    for share in served_beside(&status, member) {
-        if let Err(why) = successor(&status, member, share) {
-            risks.push(format!(
-                "share {} would stop with the host: {why}",
-                share.name
-            ));
-        }
-    }
+    let losses = admin.stop_risks(&status, &[node]).await.concat();
     if args.json {
+        let risks: Vec<String> = losses.iter().map(Loss::to_string).collect();
         render::json(
             &json!({ "node": name, "maintenance": is_on, "safe_to_stop": risks.is_empty(), "risks": risks }),
         );
@@ -71,6 +60,11 @@ pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
         format!("{name} is not in maintenance")
     });
     if args.state != Some(Switch::Off) {
+        let explain = |loss: &Loss| match next_step(loss) {
+            Some(next) => format!("{loss}\n    next: {next}"),
+            None => loss.to_string(),
+        };
+        let risks: Vec<String> = losses.iter().map(explain).collect();
         render::line(if risks.is_empty() {
             format!("{name} can be stopped safely now")
         } else {
@@ -83,65 +77,25 @@ pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
     Ok(())
 }
 
-/// A planned move spares the clients the wait for the owner's lease.
-async fn move_shares(admin: &Admin, node: &str) -> Outcome {
-    let status = admin.status().await?;
-    let member = state::member(&status.view, node)?;
-    for share in served_beside(&status, member) {
-        let Ok(partner) = successor(&status, member, share) else {
-            continue;
-        };
-        // The clients that have mounted the owner's host would not follow.
-        if share.options.failover.floating_ip.is_none() {
-            continue;
+/// The command that removes a risk, if waiting does not.
+fn next_step(loss: &Loss) -> Option<String> {
+    let Loss::Gateways { name, obstacle, .. } = loss else {
+        return None;
+    };
+    match obstacle {
+        Obstacle::NoPartner => Some(format!(
+            "give it a partner with `cluster export-volume {name} --ha`"
+        )),
+        Obstacle::StopsToo(_) => Some(format!(
+            "name gateways on two hosts with `cluster export-volume {name} --gateway OWNER --gateway PARTNER`"
+        )),
+        Obstacle::NoPath { .. } => {
+            Some(format!("run `cluster connect-volume {name}` on that host"))
         }
-        render::aside(format!(
-            "making {partner} the owner of share {}",
-            share.name
-        ));
-        let request = ExportVolume {
-            volume: share.name.clone(),
-            gateways: GatewayRequest {
-                owner: Some(partner.to_owned()),
-                ..GatewayRequest::default()
-            },
-            ..ExportVolume::default()
-        };
-        admin.export_volume(request).await?;
-    }
-    Ok(())
-}
-
-fn is_beside(gateway: &GatewayInfo, member: &Member) -> bool {
-    gateway.host() == Some(address_host(&member.control_addr))
-}
-
-/// The shares that the member's host serves.
-fn served_beside<'a>(status: &'a ClusterStatus, member: &Member) -> Vec<&'a VolumeInfo> {
-    let mut served = shares::listed(&status.view);
-    served.retain(|share| {
-        let owner = share
-            .export
-            .as_deref()
-            .and_then(|it| status.view.gateway(it));
-        owner.is_some_and(|it| is_beside(it, member))
-            && share_state(status, share).served().is_some()
-    });
-    served
-}
-
-/// The gateway that can serve the share without the member's host, or why there is none.
-fn successor<'a>(
-    status: &ClusterStatus,
-    member: &Member,
-    share: &'a VolumeInfo,
-) -> Result<&'a str, String> {
-    let partner = ready_share_partner(status, share).map_err(|reason| reason.cause)?;
-    match status.view.gateway(partner) {
-        Some(it) if is_beside(it, member) => Err(format!("{partner} is on the same host")),
-        Some(it) if status.view.is_gateway_in_maintenance(it) => {
-            Err(format!("{partner} is in maintenance"))
-        }
-        _ => Ok(partner),
+        Obstacle::Unready(reason) => reason.next.clone(),
+        Obstacle::LiveRestore
+        | Obstacle::NoFloatingAddress
+        | Obstacle::Locked(_)
+        | Obstacle::Unlisted(_) => None,
     }
 }

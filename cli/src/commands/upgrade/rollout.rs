@@ -87,14 +87,11 @@ impl<'a> Rollout<'a> {
         let status = self.wait_safe(gateway, self.settle).await?;
         let swaps = safety::swaps(&status, &gateway.name);
         if !swaps.is_empty() {
-            let ids: Vec<String> = swaps
-                .iter()
-                .map(|(volume, _)| volume.id.0.to_string())
-                .collect();
+            let ids: Vec<String> = swaps.iter().map(|swap| swap.volume.0.to_string()).collect();
             self.shell.record_swaps(host, &ids).await?;
             swapped.extend(ids);
-            for (volume, partner) in swaps {
-                self.hand_over(volume.id, partner).await?;
+            for swap in swaps {
+                self.hand_over(swap.volume, &swap.partner).await?;
             }
             self.wait_safe(gateway, Duration::ZERO).await?;
         }

@@ -3,16 +3,19 @@
 //!
 //! It reads only parts of the status that every release reports.
 
-use client_admin::admin::{ready_share_partner, share_state};
+use client_admin::admin::share_state;
 use proto_base::id::{NodeId, VolumeId};
 use proto_cluster::cluster::{ClusterStatus, ReasonCode, VolumeInfo};
 use proto_placement::observed::ObservedCluster;
+use proto_placement::stops::{
+    Daemons, HandOver, Loss, Obstacle, hand_overs, ready_partner, what_stops,
+};
 
 use super::package::{Release, release};
 use crate::dev::layout::Kind;
 use crate::drill::facts::Daemon;
 use crate::gateway;
-use crate::status::{is_serving, name, stop_risks};
+use crate::status::{is_serving, name};
 
 fn member_id(status: &ClusterStatus, daemon: &Daemon) -> Option<NodeId> {
     if daemon.kind == Kind::Gateway {
@@ -74,37 +77,21 @@ pub(super) fn served<'a>(status: &'a ClusterStatus, gateway: &str) -> Vec<&'a Vo
         .collect()
 }
 
-/// The running gateway that serves the volume while `stopping` restarts.
-fn substitute<'a>(
-    status: &ClusterStatus,
-    volume: &'a VolumeInfo,
-    stopping: &str,
-) -> Option<&'a str> {
-    // The repository of a live restore does not move with the export.
-    if volume.snapshots.restore.is_some() && volume.export.as_deref() == Some(stopping) {
-        return None;
-    }
-    volume
-        .gateways()
-        .find(|other| *other != stopping && gateway::is_up(status, other))
+/// The volumes that this gateway hands over before it restarts.
+pub(super) fn swaps(status: &ClusterStatus, gateway: &str) -> Vec<HandOver> {
+    hand_overs(status, &Daemons::gateway(gateway))
 }
 
-/// The volumes that this gateway hands over before it restarts, each with its next owner.
-pub(super) fn swaps<'a>(
-    status: &'a ClusterStatus,
-    gateway: &str,
-) -> Vec<(&'a VolumeInfo, &'a str)> {
-    let owned = served(status, gateway)
-        .into_iter()
-        .filter(|volume| volume.export.as_deref() == Some(gateway));
-    owned
-        .filter_map(|volume| Some((volume, substitute(status, volume, gateway)?)))
-        .collect()
+/// What stops while the daemon restarts.
+fn risks(status: &ClusterStatus, daemon: &Daemon) -> Vec<Loss> {
+    let stopping =
+        member_id(status, daemon).map_or_else(|| Daemons::gateway(&daemon.name), Daemons::member);
+    what_stops(status, &stopping)
 }
 
-/// The risks of stopping the member even with every member up and every replica in sync. No wait
-/// removes them.
-fn inherent_risks(status: &ClusterStatus, member: NodeId) -> Vec<String> {
+/// The risks that remain with every member up, every replica in sync and every running gateway
+/// ready. No wait removes them.
+fn inherent_risks(status: &ClusterStatus, daemon: &Daemon) -> Vec<Loss> {
     let mut best = status.clone();
     best.sessions.clear();
     best.network.broken.clear();
@@ -122,26 +109,35 @@ fn inherent_risks(status: &ClusterStatus, member: NodeId) -> Vec<String> {
             replica.ready = true;
         }
     }
-    stop_risks(&ObservedCluster::of(&best), member)
+    let mut inherent = risks(&best, daemon);
+    inherent.retain(|loss| match loss.obstacle() {
+        Some(Obstacle::Unready(reason)) => reason.code == ReasonCode::GatewaySilent,
+        _ => true,
+    });
+    inherent
 }
 
 /// What initiators will notice of the daemon's restart.
 pub(super) fn warnings(status: &ClusterStatus, daemon: &Daemon) -> Vec<String> {
     let name = &daemon.name;
-    if let Some(id) = member_id(status, daemon) {
-        return inherent_risks(status, id)
-            .iter()
-            .map(|risk| format!("I/O pauses while {name} restarts: {risk}"))
-            .collect();
+    let pause = |loss: Loss| match &loss {
+        Loss::Gateways { obstacle, .. } => format!(
+            "I/O to {} pauses while {name} restarts: {obstacle}",
+            loss.subject()
+        ),
+        _ => format!("I/O pauses while {name} restarts: {loss}"),
+    };
+    let mut warnings: Vec<String> = inherent_risks(status, daemon)
+        .into_iter()
+        .map(pause)
+        .collect();
+    if daemon.kind != Kind::Gateway {
+        return warnings;
     }
-    let mut warnings = Vec::new();
+    let swaps = swaps(status, name);
     for volume in served(status, name) {
-        if substitute(status, volume, name).is_none() {
-            warnings.push(format!(
-                "I/O to volume {} pauses while {name} restarts: no other gateway can serve it",
-                volume.name
-            ));
-        } else if volume.share().is_some() && volume.export.as_ref() == Some(name) {
+        let moves = |swap: &HandOver| swap.volume == volume.id && swap.hosts_follow;
+        if volume.share().is_some() && swaps.iter().any(moves) {
             warnings.push(format!(
                 "the clients of share {} pause while it moves from {name} and back",
                 volume.name
@@ -220,18 +216,9 @@ pub(super) fn missing_path(status: &ClusterStatus, gateway: &str) -> Option<Stri
         if !volume.gateways().all(|it| gateway::is_up(status, it)) {
             return None;
         }
-        if volume.share().is_some()
-            && let Err(reason) = ready_share_partner(status, volume)
-            && reason.code != ReasonCode::PartnerUnlinked
-        {
+        let reason = ready_partner(status, volume).err()?;
+        if reason.code != ReasonCode::PartnerUnlinked {
             return Some(format!("share {} cannot fail over: {reason}", volume.name));
-        }
-        let report = &status.session(volume)?.report;
-        if !report
-            .warning_reasons()
-            .any(|reason| reason.code == ReasonCode::PartnerUnlinked)
-        {
-            return None;
         }
         let mut why = format!("{partner} is not yet a path to volume {}", volume.name);
         if volume.options.encryption.is_encrypted() {
@@ -243,13 +230,20 @@ pub(super) fn missing_path(status: &ClusterStatus, gateway: &str) -> Option<Stri
 
 /// Why the daemon must not be stopped now, in a cluster that is at rest.
 pub(super) fn stop_obstacle(status: &ClusterStatus, daemon: &Daemon) -> Option<String> {
-    let Some(id) = member_id(status, daemon) else {
-        return missing_path(status, &daemon.name);
+    if daemon.kind == Kind::Gateway
+        && let Some(why) = missing_path(status, &daemon.name)
+    {
+        return Some(why);
+    }
+    let inherent = inherent_risks(status, daemon);
+    // Only an operator unlocks a locked owner, and its volume has stopped already.
+    let is_lasting = |risk: &Loss| {
+        inherent.contains(risk) || matches!(risk.obstacle(), Some(Obstacle::Locked(_)))
     };
-    let inherent = inherent_risks(status, id);
-    stop_risks(&ObservedCluster::of(status), id)
+    let avoidable = risks(status, daemon)
         .into_iter()
-        .find(|risk| !inherent.contains(risk))
+        .find(|risk| !is_lasting(risk));
+    avoidable.map(|risk| risk.to_string())
 }
 
 /// Why a restarted daemon has not recovered. `unlocked` holds the volumes that it served before.

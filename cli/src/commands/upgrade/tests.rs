@@ -261,7 +261,7 @@ fn a_pause_that_no_wait_avoids_is_a_warning() {
 fn an_owner_swaps_with_its_partner_once_that_is_a_path() {
     let mut status = with_partner();
     let owner = daemon(Kind::Gateway, "gateway-1");
-    assert_eq!(safety::swaps(&status, "gateway-1")[0].1, "gateway-2");
+    assert_eq!(safety::swaps(&status, "gateway-1")[0].partner, "gateway-2");
     assert!(safety::swaps(&status, "gateway-2").is_empty());
     assert!(safety::warnings(&status, &owner).is_empty());
     assert_eq!(safety::stop_obstacle(&status, &owner), None);

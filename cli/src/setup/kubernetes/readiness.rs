@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use client_admin::admin::{ready_share_partner, share_state};
 use node_control::control::voters;
 use proto_base::id::NodeId;
 use proto_cluster::cluster::{
@@ -93,7 +92,7 @@ fn has_stale_replica(facts: &ObservedCluster<'_>, volume: &VolumeInfo, node: Nod
 /// Whether an attached volume could not continue on `gateway` alone. A gateway that restarts has no
 /// keys, and a partner without the key never takes over. A volume that an admin unlocks does not
 /// count, because that may take any time.
-pub fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> bool {
+fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> bool {
     let options = &volume.options;
     let needs_admin =
         options.encryption.is_encrypted() && !options.labels.contains_key(cli_csi::ENCRYPTED_LABEL);
@@ -114,29 +113,8 @@ pub fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) ->
         })
 }
 
-fn has_share_clients(volume: &VolumeInfo) -> bool {
+pub fn has_share_clients(volume: &VolumeInfo) -> bool {
     volume.share().is_some_and(|share| !share.allow.is_empty())
-}
-
-/// Why an attached share would not fail over from its owner `stopping` to its partner. An owner
-/// whose host cannot serve may stop, because its update may be the repair.
-pub fn share_obstacle(
-    status: &ClusterStatus,
-    volume: &VolumeInfo,
-    stopping: &str,
-) -> Option<String> {
-    let is_unready = status
-        .share_host_faults(stopping)
-        .is_some_and(|faults| !faults.is_empty());
-    let is_broken = is_unready && share_state(status, volume).served().is_none();
-    if volume.export.as_deref() != Some(stopping) || !has_share_clients(volume) || is_broken {
-        return None;
-    }
-    let reason = ready_share_partner(status, volume).err()?;
-    Some(format!(
-        "share {} could not fail over: {}",
-        volume.name, reason.cause
-    ))
 }
 
 /// Answers every HTTP request with status 200, or with 503 and the obstacle. It never waits for the
@@ -179,7 +157,7 @@ pub(super) mod example;
 
 #[cfg(test)]
 mod tests {
-    use proto_cluster::cluster::{AccessEntry, Reason, ShareOptions};
+    use proto_cluster::cluster::{AccessEntry, Reason};
 
     use super::example::status;
     use super::*;
@@ -198,21 +176,6 @@ mod tests {
         assert_eq!(held(&status), [false, true]);
         status.view.volumes[0].lifecycle.reclaimable = true;
         assert_eq!(held(&status), [false, false]);
-    }
-
-    #[test]
-    fn attached_share_holds_its_owner_while_the_partner_is_not_known_to_be_ready() {
-        let status = status();
-        let held = |volume: &VolumeInfo| {
-            ["gateway-1", "gateway-2"].map(|name| share_obstacle(&status, volume, name).is_some())
-        };
-        let mut volume = status.view.volumes[0].clone();
-        volume.options.failover.partner = Some("gateway-2".into());
-        volume.options.share = Some(ShareOptions::default());
-        assert_eq!(held(&volume), [false, false]);
-        let share = volume.options.share.as_mut().unwrap();
-        share.allow.insert("10.0.0.7/32".parse().unwrap());
-        assert_eq!(held(&volume), [true, false]);
     }
 
     #[test]

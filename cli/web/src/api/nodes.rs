@@ -5,7 +5,7 @@ use cli_api::nodes::{Gateway, GatewayPage, Maintenance, Node, NodePage};
 use cli_api::pools::{Pool, PoolPage};
 use client_admin::admin::{Admin, state};
 use proto_cluster::cluster::{ClusterStatus, Member};
-use proto_placement::observed::ObservedCluster;
+use proto_placement::stops::Loss;
 use utoipa_axum::routes;
 
 use super::caller::ClusterCaller;
@@ -23,7 +23,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(list_gateways))
 }
 
-fn describe(status: &ClusterStatus, member: &Member) -> Node {
+fn describe(status: &ClusterStatus, member: &Member, risks: &[Loss]) -> Node {
     let healing = &status.view.healing;
     Node {
         name: member.name.clone(),
@@ -37,13 +37,15 @@ fn describe(status: &ClusterStatus, member: &Member) -> Node {
         zone: healing.zones.get(&member.id).cloned(),
         maintenance: healing.maintenance.contains(&member.id),
         draining: healing.is_draining(member.id),
-        stop_risks: crate::status::stop_risks(&ObservedCluster::of(status), member.id),
+        stop_risks: risks.iter().map(Loss::to_string).collect(),
     }
 }
 
 async fn show(admin: &Admin, name: &str) -> Answer<Json<Node>> {
     let status = admin.status().await?;
-    Ok(Json(describe(&status, state::member(&status.view, name)?)))
+    let member = state::member(&status.view, name)?;
+    let risks = admin.stop_risks(&status, &[member.id]).await.concat();
+    Ok(Json(describe(&status, member, &risks)))
 }
 
 /// List nodes and witnesses
@@ -55,10 +57,13 @@ async fn list_nodes(
 ) -> Answer<Json<NodePage>> {
     let status = admin.status().await?;
     let (members, next) = paging.select(&status.view.members, |member| member.name.clone())?;
+    let ids: Vec<_> = members.iter().map(|member| member.id).collect();
+    let risks = admin.stop_risks(&status, &ids).await;
     Ok(Json(NodePage {
         items: members
             .into_iter()
-            .map(|member| describe(&status, member))
+            .zip(risks)
+            .map(|(member, risks)| describe(&status, member, &risks))
             .collect(),
         next,
     }))
@@ -83,6 +88,10 @@ async fn set_maintenance(
     Body(body): Body<Maintenance>,
 ) -> Answer<Json<Node>> {
     admin.set_maintenance(&name, body.enabled).await?;
+    if body.enabled {
+        let moved = admin.hand_over_from(&name).await;
+        moved.map_err(|error| error.and("; the maintenance itself is on"))?;
+    }
     show(&admin, &name).await
 }
 

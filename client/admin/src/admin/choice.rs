@@ -7,6 +7,7 @@ use proto_cluster::cluster::{
     Reach, RefusalCode, Unreachable, VolumeInfo,
 };
 use proto_cluster::level::FeatureLevel;
+use proto_placement::pairs::choose_partner;
 
 use super::error::require_level;
 use super::shares::is_host_unready;
@@ -283,7 +284,10 @@ impl<'a> Chooser<'a> {
         };
         view.gateway(
             &beside
-                .map_or_else(|| choice.owner(), |beside| choice.partner(beside))?
+                .map_or_else(
+                    || choice.owner(),
+                    |it| choose_partner(self.status, choice, it),
+                )?
                 .name,
         )
     }

@@ -143,6 +143,16 @@ pub enum Notice {
     TlsRequired {
         daemon: String,
     },
+    #[doc(hidden)]
+    HandedOver {
+        volume: String,
+        owner: String,
+    },
+    #[doc(hidden)]
+    PartnerReplaced {
+        volume: String,
+        partner: String,
+    },
 }
 
 impl fmt::Display for Notice {
@@ -153,6 +163,12 @@ impl fmt::Display for Notice {
             }
             Self::CertificateInstalled { daemon } => write!(f, "{daemon} has a certificate"),
             Self::TlsRequired { daemon } => write!(f, "{daemon} requires TLS"),
+            Self::HandedOver { volume, owner } => write!(f, "{owner} now owns volume {volume}"),
+            Self::PartnerReplaced { volume, partner } => write!(
+                f,
+                "{partner} is now the partner of volume {volume}; hosts that use it as a disk need \
+                 `cluster connect-volume {volume}` again for their second path"
+            ),
         }
     }
 }
@@ -191,12 +207,28 @@ pub enum Warning {
     NotSurviving { address: String, cause: String },
     /// A survivor cannot read a pool or a replica.
     Unreadable { member: String, cause: String },
+    /// An encrypted volume keeps both gateways in one zone, because `partner` may lack its key.
+    #[doc(hidden)]
+    PartnerNeedsKey {
+        volume: String,
+        owner: String,
+        partner: String,
+    },
 }
 
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const SEE_STATUS: &str = "`cluster status` says why";
         match self {
+            Self::PartnerNeedsKey {
+                volume,
+                owner,
+                partner,
+            } => write!(
+                f,
+                "volume {volume} is encrypted, so both its gateways stay in one zone; run \
+                 `cluster export-volume {volume} --gateway {owner} --gateway {partner}`, and unlock it on {partner}'s host"
+            ),
             Self::IoBlocked { volume } => write!(
                 f,
                 "volume {volume} is exported, but its I/O waits; {SEE_STATUS}"

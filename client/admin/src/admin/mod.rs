@@ -10,6 +10,7 @@
 //! | [`state`] | pure questions about a status answer |
 //! | `choice` | which gateways serve a volume |
 //! | [`gateways`] | requests to gateways |
+//! | `stops`, `partners` | what stops with a host; swaps and changes of partner |
 //! | `in_use` | whether an initiator or a program uses a volume |
 //! | `volumes`, `exports`, `settings`, `resize`, `rename`, `recover`, `access`, `keys`, `verify` | operations on a volume |
 //! | `repeat` | creation that succeeds if the object already exists |
@@ -39,6 +40,7 @@ mod jobs;
 mod keys;
 mod membership;
 mod notifiers;
+mod partners;
 mod pools;
 mod recover;
 mod recover_cluster;
@@ -52,6 +54,7 @@ mod shares;
 mod snapshots;
 mod space;
 pub mod state;
+mod stops;
 mod trash;
 mod upgrade;
 mod verify;

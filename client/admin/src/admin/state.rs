@@ -6,12 +6,9 @@ use proto_base::id::{NodeId, ReplicaId};
 use proto_base::pool::LVM_KIND;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
+pub use proto_placement::stops::{SILENT_AFTER_MS, is_gateway_up as is_up};
 
 use super::{ErrorKind, Result};
-
-/// A gateway or owner counts as silent after this long without contact. It normally renews every
-/// second.
-pub const SILENT_AFTER_MS: u64 = 3_500;
 
 /// What is known of a volume's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,16 +106,6 @@ pub fn span(duration: Duration) -> String {
         3600..86400 => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
         _ => format!("{} d {} h", seconds / 86400, seconds / 3600 % 24),
     }
-}
-
-/// Whether the leader has heard from the gateway recently.
-pub fn is_up(status: &ClusterStatus, name: &str) -> bool {
-    let heard = status
-        .gateways
-        .iter()
-        .find(|gateway| gateway.name == name)
-        .and_then(|gateway| gateway.heard_unix_ms);
-    heard.is_some_and(|heard| status.now_unix_ms.saturating_sub(heard) < SILENT_AFTER_MS)
 }
 
 /// Whether the leader was elected too recently to have heard from every gateway.

@@ -19,6 +19,8 @@ use proto_base::limits::LEASE_MS;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 use proto_placement::observed::volumes;
+pub(crate) use proto_placement::pairs::can_take_hosts;
+use proto_placement::pairs::choose_partner;
 
 /// A gateway is up while its last renewal is newer than this.
 const UP_WITHIN_MS: u64 = LEASE_MS / 2;
@@ -120,7 +122,7 @@ impl GatewayReplacer {
         let successor = if lost.name == owner {
             choice.owner()?
         } else {
-            choice.partner(view.gateway(owner)?)?
+            choose_partner(status, choice, view.gateway(owner)?)?
         };
         Some(PartnersCommand::Replace {
             volume: volume.id,
@@ -129,34 +131,6 @@ impl GatewayReplacer {
             successor: successor.name.clone(),
         })
     }
-}
-
-/// Whether `gateway` can serve the volume to exactly the hosts that `lost` has served.
-pub(crate) fn can_take_hosts(
-    status: &ClusterStatus,
-    volume: &VolumeInfo,
-    lost: &GatewayInfo,
-    gateway: &GatewayInfo,
-) -> bool {
-    let software = status
-        .gateways
-        .iter()
-        .find(|it| it.name == gateway.name)
-        .and_then(|it| it.software.as_ref());
-    let has_same_reach = match (lost.reach(), gateway.reach()) {
-        (Reach::Network, Reach::Network) => true,
-        (Reach::HostOf(_), Reach::HostOf(_)) => lost.host() == gateway.host(),
-        _ => false,
-    };
-    !volume.is_served_by(&gateway.name)
-        && software.is_some_and(|software| software.level >= volume.gateway_level())
-        && gateway.portal_for(volume.protocol()).is_some()
-        && has_same_reach
-        && volume
-            .options
-            .failover
-            .floating_ip
-            .is_none_or(|net| can_float(net, lost, gateway))
 }
 
 /// No gateway can pass on a key or a repository.
@@ -173,15 +147,6 @@ pub(crate) fn hosts_can_follow(volume: &VolumeInfo) -> bool {
 fn ties_no_host(volume: &VolumeInfo) -> bool {
     let is_floating = volume.options.failover.floating_ip.is_some() && volume.partner().is_none();
     is_floating || volume.access.restricted && volume.access.entries.is_empty()
-}
-
-/// Whether the gateway's portal is on the floating address's network, and has the port that hosts
-/// know.
-fn can_float(net: IpNet, lost: &GatewayInfo, gateway: &GatewayInfo) -> bool {
-    let Ok(portal) = gateway.portal.parse::<std::net::SocketAddr>() else {
-        return false;
-    };
-    net.contains(&portal.ip()) && lost.portal.ends_with(&format!(":{}", portal.port()))
 }
 
 #[cfg(test)]

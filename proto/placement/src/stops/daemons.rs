@@ -65,8 +65,8 @@ impl Daemons {
     }
 }
 
-/// The daemons of each zone. A member's host without a zone counts as a zone of its own, and a
-/// gateway is in the zone of a member on its host. The map is empty if no member has a zone.
+/// The daemons of each zone. A member's host without a zone counts as a zone of its own. The map is
+/// empty if no member has a zone.
 pub fn zones(status: &ClusterStatus) -> BTreeMap<&str, Daemons> {
     let view = &status.view;
     let named = view.membership.zones_of(&view.members, &view.healing.zones);
@@ -76,12 +76,33 @@ pub fn zones(status: &ClusterStatus) -> BTreeMap<&str, Daemons> {
     }
     for member in &view.members {
         let zone = named.get(&member.id).copied();
-        let daemons = zones
-            .entry(zone.unwrap_or(view.host_of(member)))
-            .or_default();
-        daemons.members.insert(member.id);
-        if !is_development_address(view, address(member)) {
-            daemons.gateways.extend(gateways_at(view, address(member)));
+        let daemons = zones.entry(zone.unwrap_or(view.host_of(member)));
+        daemons.or_default().members.insert(member.id);
+    }
+    for (gateway, zone) in gateway_zones(status) {
+        let daemons = zones.entry(zone).or_default();
+        daemons.gateways.insert(gateway.to_owned());
+    }
+    zones
+}
+
+/// The zone of each gateway that has one: the zone of a member on its host. The map is empty if no
+/// member has a zone.
+pub fn gateway_zones(status: &ClusterStatus) -> BTreeMap<&str, &str> {
+    let view = &status.view;
+    let named = view.membership.zones_of(&view.members, &view.healing.zones);
+    let mut zones = BTreeMap::new();
+    if named.is_empty() {
+        return zones;
+    }
+    for gateway in &view.gateways {
+        let host = gateway
+            .host()
+            .filter(|it| !is_development_address(view, it));
+        let beside = view.members.iter().find(|it| Some(address(it)) == host);
+        if let Some(member) = beside {
+            let zone = named.get(&member.id).copied();
+            zones.insert(gateway.name.as_str(), zone.unwrap_or(view.host_of(member)));
         }
     }
     zones

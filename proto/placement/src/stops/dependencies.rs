@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use proto_base::id::{NodeId, VolumeId};
-use proto_cluster::cluster::{ClusterStatus, MirrorInfo, VolumeInfo};
+use proto_cluster::cluster::{
+    ClusterStatus, ClusterView, MirrorInfo, Reason, ReasonCode, VolumeInfo,
+};
 
 use super::failover::{is_gateway_up, ready_partner, silent};
 use super::{Daemons, Loss, Obstacle};
@@ -31,6 +33,7 @@ pub struct VolumeNeeds {
     pub id: VolumeId,
     pub name: String,
     pub is_share: bool,
+    pub has_floating_address: bool,
     /// Whether the volume's hosts find a new owner.
     pub hosts_follow: bool,
     pub min_in_sync: usize,
@@ -86,9 +89,34 @@ impl Dependencies {
         }
     }
 
+    /// Counts on no partner whose host is in maintenance, because that host may stop at any time.
+    #[must_use]
+    pub fn without_partners_in_maintenance(mut self, view: &ClusterView) -> Self {
+        for partner in self.volumes.iter_mut().filter_map(|it| it.partner.as_mut()) {
+            let name = &partner.gateway;
+            if view
+                .gateway(name)
+                .is_some_and(|it| view.is_gateway_in_maintenance(it))
+            {
+                let cause = format!("its partner {name} is in maintenance");
+                let reason = Reason::new(ReasonCode::Maintenance, cause);
+                partner.obstacle = Some(Obstacle::Unready(reason));
+            }
+        }
+        self
+    }
+
     /// See [`super::what_stops`]. The quorum comes first. A volume is listed only if a stopping
     /// daemon has one of its replicas or serves it.
     pub fn losses(&self, stopping: &Daemons) -> Vec<Loss> {
+        self.judge(stopping, |volume| volume.gateway_loss(stopping))
+    }
+
+    pub(super) fn judge(
+        &self,
+        stopping: &Daemons,
+        gateway_loss: impl Fn(&VolumeNeeds) -> Option<Loss>,
+    ) -> Vec<Loss> {
         let mut losses = Vec::new();
         losses.extend(
             self.quorum_loss(&self.voters, stopping)
@@ -96,7 +124,7 @@ impl Dependencies {
         );
         for volume in &self.volumes {
             losses.extend(self.replica_loss(volume, stopping));
-            losses.extend(volume.gateway_loss(stopping));
+            losses.extend(gateway_loss(volume));
         }
         losses
     }
@@ -105,7 +133,7 @@ impl Dependencies {
     pub fn hand_overs(&self, stopping: &Daemons) -> Vec<HandOver> {
         let hand_over = |volume: &VolumeNeeds| {
             let owner = volume.owner.as_ref().filter(|it| it.stops_with(stopping))?;
-            let partner = volume.successor(stopping)?;
+            let partner = volume.successor(stopping).filter(|_| !owner.is_locked())?;
             let keeps_replicas = volume.mirrors.iter().all(|mirror| {
                 let reached = mirror.in_sync.iter();
                 reached.filter(|it| !partner.unreached.contains(it)).count() >= volume.min_in_sync
@@ -187,13 +215,14 @@ impl VolumeNeeds {
         let is_locked = status
             .session(volume)
             .is_some_and(|session| session.report.locked.is_some());
-        let is_offered = !volume.is_withheld() && !is_locked;
+        let is_offered = !volume.is_withheld();
         let owner = volume.export.as_deref().filter(|_| is_offered).map(|name| {
-            let is_down = !is_gateway_up(status, name);
-            path(
-                name,
-                is_down.then(|| Obstacle::Unready(silent("owner", name))),
-            )
+            let obstacle = if is_gateway_up(status, name) {
+                is_locked.then(|| Obstacle::Locked(name.to_owned()))
+            } else {
+                Some(Obstacle::Unready(silent("owner", name)))
+            };
+            path(name, obstacle)
         });
         let partner = volume.partner().filter(|_| is_offered).map(|name| {
             let obstacle = if volume.snapshots.restore.is_some() {
@@ -203,12 +232,14 @@ impl VolumeNeeds {
             };
             path(name, obstacle)
         });
+        let has_floating_address = volume.options.failover.floating_ip.is_some();
         Self {
             id: volume.id,
             name: volume.name.clone(),
             is_share: volume.share().is_some(),
+            has_floating_address,
             hosts_follow: volume.share().is_none()
-                || volume.options.failover.floating_ip.is_some()
+                || has_floating_address
                 || volume.options.labels.contains_key(CSI_NAME_LABEL),
             min_in_sync: volume.min_in_sync as usize,
             mirrors: volume.mirrors.iter().map(nodes).collect(),
@@ -224,10 +255,10 @@ impl VolumeNeeds {
         (is_vacant && partner.serves_without(stopping)).then_some(partner)
     }
 
-    fn gateway_loss(&self, stopping: &Daemons) -> Option<Loss> {
+    pub(super) fn gateway_loss(&self, stopping: &Daemons) -> Option<Loss> {
         let owner = self.owner.as_ref()?;
         let partner = self.partner.as_ref();
-        let (lost, obstacle) = if owner.stops_with(stopping) {
+        let (lost, obstacle) = if owner.stops_with(stopping) && !owner.is_locked() {
             let obstacle = match partner {
                 None => Obstacle::NoPartner,
                 Some(it) if it.stops_with(stopping) => Obstacle::StopsToo(it.gateway.clone()),
@@ -240,13 +271,21 @@ impl VolumeNeeds {
             let partner = partner.filter(|it| it.stops_with(stopping))?;
             (partner, owner.obstacle.clone()?)
         };
-        Some(Loss::Gateways {
+        Some(self.loss(lost, obstacle))
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = &GatewayPath> {
+        self.owner.iter().chain(&self.partner)
+    }
+
+    pub(super) fn loss(&self, lost: &GatewayPath, obstacle: Obstacle) -> Loss {
+        Loss::Gateways {
             volume: self.id,
             name: self.name.clone(),
             is_share: self.is_share,
             gateway: lost.gateway.clone(),
             obstacle,
-        })
+        }
     }
 }
 
@@ -260,8 +299,12 @@ impl GatewayPath {
         }
     }
 
-    fn stops_with(&self, stopping: &Daemons) -> bool {
+    pub(super) fn stops_with(&self, stopping: &Daemons) -> bool {
         stopping.gateways.contains(&self.gateway)
+    }
+
+    fn is_locked(&self) -> bool {
+        matches!(self.obstacle, Some(Obstacle::Locked(_)))
     }
 
     fn serves_without(&self, stopping: &Daemons) -> bool {

@@ -37,6 +37,15 @@ pub enum Obstacle {
     LiveRestore,
     /// The share's clients have mounted the owner's own address.
     NoFloatingAddress,
+    /// The owner, which has this name, lacks the volume's key.
+    Locked(String),
+    /// A host has no session at the other gateway.
+    NoPath {
+        initiator: String,
+        gateway: String,
+    },
+    /// The gateway of this name has not listed its sessions.
+    Unlisted(String),
     /// The other gateway is down, lacks a link or a key, or cannot run a share's server.
     Unready(Reason),
 }
@@ -52,6 +61,14 @@ impl Loss {
         match self {
             Self::Quorum { .. } => None,
             Self::Replicas { volume, .. } | Self::Gateways { volume, .. } => Some(*volume),
+        }
+    }
+
+    /// Why the volume does not fail over, if it would stop for lack of a gateway.
+    pub fn obstacle(&self) -> Option<&Obstacle> {
+        match self {
+            Self::Gateways { obstacle, .. } => Some(obstacle),
+            Self::Quorum { .. } | Self::Replicas { .. } => None,
         }
     }
 
@@ -101,6 +118,15 @@ impl fmt::Display for Obstacle {
             Self::NoFloatingAddress => {
                 f.write_str("it has no floating address, so its clients would not follow")
             }
+            Self::Locked(owner) => write!(f, "its owner {owner} lacks the key"),
+            Self::NoPath { initiator, gateway } => {
+                let initiator = proto_base::text::escape_invisible(initiator);
+                write!(f, "{initiator} has no path to it through {gateway}")
+            }
+            Self::Unlisted(gateway) => write!(
+                f,
+                "{gateway} does not list its sessions, so a host may have no other path"
+            ),
             Self::Unready(reason) => f.write_str(&reason.cause),
         }
     }

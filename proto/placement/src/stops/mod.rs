@@ -3,23 +3,26 @@
 //! - `daemons`: the daemons of a host or a zone;
 //! - `dependencies`: the votes, replicas and gateways that I/O needs, and the judgement;
 //! - `failover`: whether a volume's partner can take over;
+//! - `logins`: the same judgement for the hosts that are logged in;
 //! - `loss`: the answer, and its wording.
 //!
-//! A status does not say which hosts are logged in. A caller that cares only about volumes in use
-//! filters the answer.
+//! A status does not say which hosts are logged in, so [`what_stops`] counts every exported volume.
+//! A caller that has asked the gateways uses [`Dependencies::losses_of_hosts`].
 
 mod daemons;
 mod dependencies;
 mod failover;
+mod logins;
 mod loss;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use proto_cluster::cluster::ClusterStatus;
 
-pub use self::daemons::{Daemons, zones};
+pub use self::daemons::{Daemons, gateway_zones, zones};
 pub use self::dependencies::{Dependencies, GatewayPath, HandOver, MirrorNodes, VolumeNeeds};
 pub use self::failover::{SILENT_AFTER_MS, is_gateway_up, ready_partner, silent};
+pub use self::logins::{Login, Logins};
 pub use self::loss::{Loss, Obstacle};
 
 /// What would stop without these daemons, on top of the daemons that are down. The stop is safe if

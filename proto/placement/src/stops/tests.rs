@@ -220,3 +220,73 @@ fn each_process_of_a_development_cluster_stands_for_a_host() {
         hosts(&status, &[2])
     );
 }
+
+#[test]
+fn the_partner_of_a_locked_owner_has_the_only_key() {
+    let mut status = paired(3);
+    status.sessions[0].report.locked = Some("no key".into());
+    assert_eq!(said(&status, &[1]), "");
+    assert!(successors(&status, &[1]).is_empty());
+    assert!(said(&status, &[2]).ends_with("its owner gateway-1 lacks the key"));
+}
+
+#[test]
+fn a_partner_in_maintenance_can_be_ruled_out() {
+    let mut status = paired(5);
+    status.view.healing.maintenance.insert(NodeId(2));
+    let needs = Dependencies::of(&status).without_partners_in_maintenance(&status.view);
+    let owner = hosts(&status, &[1]);
+    assert!(
+        needs.losses(&owner)[0]
+            .to_string()
+            .ends_with("gateway-2 is in maintenance")
+    );
+    assert_eq!(needs.hand_overs(&owner), []);
+}
+
+/// The obstacles to a stop of `host`, while an initiator is logged in at the gateways `listed`.
+fn with_logins(status: &ClusterStatus, host: u64, listed: &[u64], unlisted: &[u64]) -> String {
+    let name = |n: &u64| format!("gateway-{n}");
+    let login = |n| Login {
+        volume: status.view.volumes[0].id,
+        gateway: name(n),
+        initiator: "guest".into(),
+    };
+    let logins = Logins {
+        listed: listed.iter().map(login).collect(),
+        unlisted: unlisted.iter().map(name).collect(),
+    };
+    let losses = Dependencies::of(status).losses_of_hosts(&hosts(status, &[host]), &logins);
+    losses
+        .iter()
+        .map(|it| it.obstacle().unwrap().to_string())
+        .collect()
+}
+
+#[test]
+fn an_idle_disk_needs_no_gateway_but_an_unlisted_one_does() {
+    let status = servers(3);
+    assert_eq!(with_logins(&status, 1, &[], &[]), "");
+    assert_eq!(
+        with_logins(&status, 1, &[1], &[]),
+        "it has no other gateway"
+    );
+    assert_eq!(
+        with_logins(&status, 1, &[], &[1]),
+        "it has no other gateway"
+    );
+}
+
+#[test]
+fn each_host_needs_a_session_at_the_gateway_that_stays() {
+    let mut status = paired(3);
+    assert_eq!(with_logins(&status, 1, &[1, 2], &[]), "");
+    assert_eq!(with_logins(&status, 1, &[2], &[]), "");
+    assert_eq!(
+        with_logins(&status, 2, &[2], &[]),
+        "guest has no path to it through gateway-1"
+    );
+    assert!(with_logins(&status, 1, &[1], &[2]).starts_with("gateway-2 does not list"));
+    status.view.volumes[0].options.failover.floating_ip = "10.0.0.60/24".parse().ok();
+    assert_eq!(with_logins(&status, 1, &[1], &[]), "");
+}

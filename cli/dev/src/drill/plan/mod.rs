@@ -1,7 +1,10 @@
 //! Chooses a scenario's victims, and refuses a scenario that the cluster would not survive. No I/O.
 
+mod losses;
 #[cfg(test)]
 mod tests;
+
+use proto_placement::stops::Loss;
 
 use super::facts::{Daemon, Facts};
 use super::scenario::{Fault, Scenario};
@@ -286,72 +289,46 @@ fn survives(scenario: Scenario, victims: &[Victim], facts: &Facts) -> Result<(),
     {
         return Err(Refusal::OwnHost(victim.daemon.name.clone()));
     }
-    let (gateways, members): (Vec<&Daemon>, Vec<&Daemon>) = victims
-        .iter()
-        .flat_map(|victim| &victim.affected)
-        .partition(|daemon| daemon.kind == Kind::Gateway);
-    let lost = members
-        .iter()
-        .map(|daemon| daemon.name.as_str())
-        .collect::<Vec<_>>()
-        .join(", ");
-    let votes =
-        |daemon: &&Daemon| daemon.kind != Kind::Gateway && !facts.learners.contains(&daemon.name);
-    let voters = facts.daemons.iter().filter(votes).count();
-    let left = voters - members.iter().copied().filter(votes).count();
-    if left <= voters / 2 {
-        return Err(Refusal::Quorum { lost, left, voters });
-    }
-    for volume in facts.volumes.iter().chain([&facts.scratch]) {
-        let survivors = |mirror: &Vec<String>| {
-            mirror
-                .iter()
-                .filter(|node| members.iter().all(|member| member.name != **node))
-                .count()
-        };
-        let needed = volume.min_in_sync.max(1);
-        if let Some(left) = volume
-            .mirrors
-            .iter()
-            .map(survivors)
-            .min()
-            .filter(|left| *left < needed)
-        {
+    let affected: Vec<&Daemon> = victims.iter().flat_map(|it| &it.affected).collect();
+    let members = affected.iter().filter(|it| it.kind != Kind::Gateway);
+    let lost = Vec::from_iter(members.map(|it| it.name.as_str())).join(", ");
+    let is_intended =
+        |loss: &Loss| scenario == Scenario::RestartGateway && loss.obstacle().is_some();
+    match losses::of(facts, &affected)
+        .into_iter()
+        .find(|it| !is_intended(it))
+    {
+        Some(Loss::Quorum { left, voters }) => return Err(Refusal::Quorum { lost, left, voters }),
+        Some(Loss::Replicas {
+            name, left, needed, ..
+        }) => {
             return Err(Refusal::Replicas {
                 lost,
-                volume: volume.name.clone(),
+                volume: name,
                 left,
                 needed,
             });
         }
-        let nodes = facts
-            .daemons
-            .iter()
-            .filter(|daemon| daemon.kind == Kind::Node)
-            .count();
-        if scenario == Scenario::LoseNode
-            && volume.mirrors.iter().any(|mirror| mirror.len() >= nodes)
-        {
-            return Err(Refusal::NoSpareNode(volume.name.clone()));
-        }
-        let has_partner = volume
-            .partner
-            .as_ref()
-            .is_some_and(|name| gateways.iter().all(|hit| hit.name != *name));
-        let serving = gateways
-            .iter()
-            .find(|gateway| Some(&gateway.name) == volume.gateway.as_ref());
-        if let Some(gateway) = serving
-            && scenario != Scenario::RestartGateway
-            && !has_partner
-        {
+        Some(Loss::Gateways { name, gateway, .. }) => {
             return Err(Refusal::Gateway {
-                gateway: gateway.name.clone(),
-                volume: volume.name.clone(),
+                gateway,
+                volume: name,
             });
         }
+        None => {}
     }
-    Ok(())
+    let nodes = facts
+        .daemons
+        .iter()
+        .filter(|it| it.kind == Kind::Node)
+        .count();
+    let mut volumes = facts.volumes.iter().chain([&facts.scratch]);
+    match volumes.find(|volume| volume.mirrors.iter().any(|mirror| mirror.len() >= nodes)) {
+        Some(volume) if scenario == Scenario::LoseNode => {
+            Err(Refusal::NoSpareNode(volume.name.clone()))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Everything stops, so votes and replicas do not matter. Where hosts are the unit of failure, the

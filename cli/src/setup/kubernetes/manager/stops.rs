@@ -1,16 +1,17 @@
 //! Decides which pods may stop, and expresses that in labels and disruption budgets.
 
+use client_admin::admin::share_state;
 use node_control::control::voters;
-use proto_cluster::cluster::Member;
+use proto_cluster::cluster::{ClusterStatus, Member};
 use proto_placement::observed::ObservedCluster;
+use proto_placement::stops::{Daemons, Dependencies, Login, Logins, Loss, Obstacle};
 
 use super::departures::is_unwanted_witness;
-use super::facts::{Facts, HostPath, Slot, Storage};
+use super::facts::{Facts, Slot, Storage};
 use super::objects::{MemberPod, Phase, Stop};
 use super::plan::Action;
 use crate::gateway;
-use crate::setup::kubernetes::readiness::{lacks_path, share_obstacle};
-use crate::status::stop_risks;
+use crate::setup::kubernetes::readiness::has_share_clients;
 
 /// The decision about one pod.
 pub struct Verdict<'a> {
@@ -55,8 +56,9 @@ pub fn verdicts<'a>(facts: &'a Facts<'a>) -> Vec<Verdict<'a>> {
 }
 
 struct Judge<'a> {
-    storage: &'a Storage,
-    observed: ObservedCluster<'a>,
+    status: &'a ClusterStatus,
+    needs: Dependencies,
+    logins: Logins,
     are_voters_settled: bool,
     /// The members that must recover before any other member stops.
     awaited: Vec<&'a Member>,
@@ -71,8 +73,9 @@ impl<'a> Judge<'a> {
             .filter(|member| is_awaited(facts, &observed, member))
             .collect();
         Self {
-            storage,
-            observed,
+            status: &storage.status,
+            needs: Dependencies::of(&storage.status),
+            logins: logins(storage),
             are_voters_settled: voters::is_settled(&storage.status),
             awaited,
         }
@@ -85,49 +88,67 @@ impl<'a> Judge<'a> {
                 other.name
             ));
         }
-        if let Some(risk) = stop_risks(&self.observed, member.id).into_iter().next() {
-            return Some(risk);
+        let mut stopping = Daemons::member(member.id);
+        if gateway::is_up(self.status, &member.name) {
+            stopping.merge(Daemons::gateway(&member.name));
         }
-        if !self.are_voters_settled {
-            return Some("the cluster is changing its voters".into());
+        let losses = self.needs.losses_of_hosts(&stopping, &self.logins);
+        if let Some(loss) = losses.iter().find(|loss| holds_pod(self.status, loss)) {
+            return Some(loss.to_string());
         }
-        self.last_path(&member.name)
+        (!self.are_voters_settled).then(|| "the cluster is changing its voters".into())
     }
+}
 
-    /// Why a volume with two gateways would not fail over from the gateway `stopping`.
-    fn last_path(&self, stopping: &str) -> Option<String> {
-        let status = &self.storage.status;
-        if !gateway::is_up(status, stopping) {
-            return None;
-        }
-        let mut served = status
-            .view
-            .volumes
-            .iter()
-            .filter(|it| it.is_needed() && it.is_served_by(stopping));
-        served.find_map(|volume| {
-            let other = volume.gateways().find(|name| *name != stopping)?;
-            if volume.share().is_some() {
-                return share_obstacle(status, volume, stopping);
-            }
-            let Some(paths) = &self.storage.paths else {
-                return Some("a gateway does not list its sessions".to_owned());
-            };
-            let has_other_path = |path: &HostPath| {
-                paths.contains(&HostPath {
-                    gateway: other.to_owned(),
-                    ..path.clone()
-                }) && !lacks_path(status, volume, other)
-            };
-            let last = paths.iter().find(|path| {
-                path.volume == volume.name && path.gateway == stopping && !has_other_path(path)
-            })?;
-            Some(format!(
-                "{} has no path to volume {} through {other}",
-                last.initiator, volume.name
-            ))
-        })
+/// A volume that cannot have a second path holds no pod, because a drain would never end. Neither
+/// does a share that no worker may mount, or whose owner's update may be its repair.
+fn holds_pod(status: &ClusterStatus, loss: &Loss) -> bool {
+    let Loss::Gateways {
+        volume,
+        gateway,
+        obstacle,
+        ..
+    } = loss
+    else {
+        return true;
+    };
+    if matches!(
+        obstacle,
+        Obstacle::NoPartner | Obstacle::LiveRestore | Obstacle::NoFloatingAddress
+    ) {
+        return false;
     }
+    let share = status
+        .view
+        .volume(*volume)
+        .filter(|it| it.share().is_some());
+    share.is_none_or(|share| {
+        let is_unready = status
+            .share_host_faults(gateway)
+            .is_some_and(|faults| !faults.is_empty());
+        let is_broken = is_unready && share_state(status, share).served().is_none();
+        has_share_clients(share) && !is_broken
+    })
+}
+
+/// Without the list of sessions, any gateway may have any session.
+fn logins(storage: &Storage) -> Logins {
+    let status = &storage.status;
+    let mut logins = Logins::default();
+    let Some(paths) = &storage.paths else {
+        logins
+            .unlisted
+            .extend(status.gateways.iter().map(|it| it.name.clone()));
+        return logins;
+    };
+    logins.listed.extend(paths.iter().filter_map(|path| {
+        Some(Login {
+            volume: status.view.volume_named(&path.volume)?.id,
+            gateway: path.gateway.clone(),
+            initiator: path.initiator.clone(),
+        })
+    }));
+    logins
 }
 
 fn is_awaited(facts: &Facts<'_>, observed: &ObservedCluster<'_>, member: &Member) -> bool {

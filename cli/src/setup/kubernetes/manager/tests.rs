@@ -472,25 +472,47 @@ fn only_replica_holds_its_pod_and_leaves_a_cordoned_node() {
     );
 }
 
-#[test]
-fn gateway_with_a_hosts_last_path_is_held() {
+/// The gateway of `node-1` owns the volume, and that of `node-2` is its partner.
+fn with_two_gateways() -> World {
     let mut world = World::new();
     let status = world.status();
+    status.gateways.push(status.gateways[0].clone());
     status.gateways[0].name = name(1);
+    status.gateways[1].name = name(2);
     status.view.volumes[0].export = Some(name(1));
     status.view.volumes[0].options.failover.partner = Some(name(2));
+    world
+}
+
+#[test]
+fn attached_share_holds_its_owner_while_the_partner_is_not_known_to_be_ready() {
+    let mut world = with_two_gateways();
+    world.status().view.volumes[0].options.share = Some(Default::default());
+    assert_eq!(world.stops(), [Allowed, Allowed, Allowed]);
+    let share = world.status().view.volumes[0]
+        .options
+        .share
+        .as_mut()
+        .unwrap();
+    share.allow.insert("10.0.0.7/32".parse().unwrap());
+    assert_eq!(world.stops(), [Held, Allowed, Allowed]);
+}
+
+#[test]
+fn gateway_with_a_hosts_last_path_is_held() {
+    let mut world = with_two_gateways();
     let path = |node| HostPath {
         volume: "tank".into(),
         initiator: "host".into(),
         gateway: name(node),
     };
     for (paths, expected) in [
-        (None, Held),
-        (Some([path(1)].into()), Held),
-        (Some([path(1), path(2)].into()), Allowed),
+        (None, [Held, Held, Allowed]),
+        (Some([path(1)].into()), [Held, Allowed, Allowed]),
+        (Some([path(1), path(2)].into()), [Allowed; 3]),
     ] {
         world.storage.as_mut().unwrap().paths = paths;
-        assert_eq!(world.stops(), [expected, Allowed, Allowed]);
+        assert_eq!(world.stops(), expected);
     }
 }
 

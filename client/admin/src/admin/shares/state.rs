@@ -1,6 +1,8 @@
 //! What a status answer says about a share.
 
 use proto_cluster::cluster::*;
+pub use proto_placement::stops::ready_partner as ready_share_partner;
+use proto_placement::stops::silent;
 
 use crate::admin::state::{self, Owner};
 
@@ -95,35 +97,6 @@ fn mirror_fault(mirror: &MirrorReport) -> Option<Reason> {
 
 fn warning(report: &SessionReport, code: ReasonCode) -> Option<Reason> {
     report.warning_reasons().find(|it| it.code == code)
-}
-
-fn silent(role: &str, gateway: &str) -> Reason {
-    let cause = format!("its {role} {gateway} is silent");
-    Reason::new(ReasonCode::GatewaySilent, cause).with_next(format!("start {gateway}"))
-}
-
-/// The partner that could serve the share now, or why there is none.
-pub fn ready_share_partner<'a>(
-    status: &ClusterStatus,
-    volume: &'a VolumeInfo,
-) -> Result<&'a str, Reason> {
-    let Some(partner) = volume.partner() else {
-        return Err(Reason::new(ReasonCode::NoGateway, "it has no partner"));
-    };
-    if !state::is_up(status, partner) {
-        return Err(silent("partner", partner));
-    }
-    let Some(faults) = status.share_host_faults(partner) else {
-        let cause = format!("{partner} has not reported on its host");
-        return Err(Reason::new(ReasonCode::HostUnreported, cause));
-    };
-    if let Some(fault) = faults.into_iter().next() {
-        return Err(fault.clone());
-    }
-    status
-        .session(volume)
-        .and_then(|session| warning(&session.report, ReasonCode::PartnerUnlinked))
-        .map_or(Ok(partner), Err)
 }
 
 pub(in crate::admin) fn is_host_unready(status: &ClusterStatus, gateway: &str) -> bool {
