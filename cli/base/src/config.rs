@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use client_control::control::{ControlClient, ControlConfig};
+use client_control::control::{ControlClient, ControlConfig, MemberMemory};
 use proto_base::id::ClusterId;
 use proto_cluster::cluster::{ClusterStatus, IqnPrefix};
 use proto_tls::tls::Tls;
@@ -133,11 +133,13 @@ impl Cluster {
             ))
             .next("name this cluster's identity with the file's `tls` key, or remove that directory"));
         }
-        let control = ControlClient::new(ControlConfig {
+        let memory = MemberMemory::of_cluster_file(&path, config.id, &tls);
+        let control = ControlConfig {
             deadline: timeout,
             tls,
             ..ControlConfig::new(config.members.clone())
-        });
+        };
+        let control = ControlClient::remembering(control, memory);
         Ok(Self {
             path,
             config,

@@ -2,8 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
+use client_control::control::MemberMemory;
 use node_daemon::control::service::Services;
 use node_daemon::daemon::DaemonError;
 use node_daemon::daemon::config::{ConfigError, NodeConfig};
@@ -17,6 +19,9 @@ use crate::failure::{Failure, Outcome};
 use crate::metrics::{self, MemberState, Source};
 pub use crate::render::warn_stale;
 use crate::{notify, render, size, status};
+
+/// How often a member without a cluster checks whether it has one.
+const FORMED_POLL: Duration = Duration::from_millis(200);
 
 /// `cluster list-nodes`.
 #[derive(Debug, Args)]
@@ -60,6 +65,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let listen = config.metrics_listen;
     let shutdown = |services: Services| {
         tokio::spawn(notify::run(services.clone(), path.to_owned()));
+        tokio::spawn(remember_members(services.clone()));
         let source = Source::Member(Arc::new(move || Box::pin(sample_member(services.clone()))));
         metrics::serve_until(listen, source, stop.ready_until_stopped())
     };
@@ -80,6 +86,24 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
                 _ => failure,
             }
         })
+}
+
+/// Keeps the list with which this host's commands find the other members while this one is down.
+async fn remember_members(services: Services) {
+    let memory = MemberMemory::of_member(&services.config().dir);
+    let mut shown = loop {
+        match services.follow() {
+            Some(shown) => break shown,
+            None => tokio::time::sleep(FORMED_POLL).await,
+        }
+    };
+    loop {
+        let view = shown.borrow_and_update().view.clone();
+        memory.learn(&view);
+        if shown.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 async fn sample_member(services: Services) -> MemberState {

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use cli_base::network::check_new_host;
-use client_control::control::{ControlClient, ControlConfig};
 use proto_cluster::cluster::{GatewayInfo, Principal};
 use proto_tls::tls::Tls;
 
@@ -50,11 +49,8 @@ async fn try_warn(layout: &Layout, own: &Daemon, running: &[Daemon]) -> Option<(
         .filter_map(identity_of)
         .map(|(_, it)| it)
         .collect();
-    let members = ClusterConfig::load(&layout.config("cluster")).ok()?.members;
-    let control = ControlClient::new(ControlConfig {
-        tls,
-        ..ControlConfig::new(members)
-    });
+    let cluster = ClusterConfig::load(&layout.config("cluster")).ok()?;
+    let control = super::ready::client_as(tls, layout, &cluster);
     let mut status = tokio::time::timeout(STATUS_TIMEOUT, control.status(false))
         .await
         .ok()?

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client_control::control::{ControlClient, ControlConfig, ControlError};
+use client_control::control::{ControlClient, ControlConfig, ControlError, MemberMemory};
 use node_control::control::voters;
 use node_daemon::daemon::config::{NodeConfig, PoolConfig};
 use proto_cluster::cluster::{ClusterStatus, Pool};
@@ -10,6 +10,7 @@ use proto_tls::tls::Tls;
 use tokio::time::{Instant, sleep};
 
 use super::host::{Host, failure};
+use super::layout::Layout;
 use super::service::Daemon;
 use crate::config::ClusterConfig;
 use crate::failure::{ErrorKind, Failure, Outcome};
@@ -26,10 +27,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A client with the identity of the host's own daemon, which may read the status.
 fn client(host: &Host<'_>, cluster: &ClusterConfig) -> Outcome<ControlClient> {
     let tls = Tls::open(host.tls()).map_err(failure)?;
-    Ok(ControlClient::new(ControlConfig {
+    Ok(client_as(tls, &host.layout, cluster))
+}
+
+/// A repeated set-up changes no file, so this client stores no list of members.
+pub(super) fn client_as(tls: Tls, layout: &Layout, cluster: &ClusterConfig) -> ControlClient {
+    let memory = MemberMemory::read_only(&layout.config("cluster"), cluster.id, &tls);
+    let config = ControlConfig {
         tls,
         ..ControlConfig::new(cluster.members.clone())
-    }))
+    };
+    ControlClient::remembering(config, memory)
 }
 
 /// Fails if the cluster refuses the host's identity. A cluster that does not answer may be waiting

@@ -81,7 +81,7 @@ pub async fn recover_cluster(config: Option<&Path>, args: RecoverClusterArgs) ->
     let admin = cluster.admin();
     let name = &cluster.config.name;
     let request = RecoverCluster {
-        members: [cluster.config.members.clone(), args.member].concat(),
+        members: [cluster.control.members(), args.member].concat(),
     };
     let Recovery {
         plan,

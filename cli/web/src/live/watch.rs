@@ -263,7 +263,7 @@ impl Watch {
             .take(STALE_SOURCES)
             .collect();
         let defaults = ControlConfig::new(if addrs.is_empty() {
-            config.members.clone()
+            control.members()
         } else {
             addrs
         });

@@ -62,6 +62,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
+use super::memory::{MemberMemory, alternate};
 use super::route::{Route, Routes};
 
 /// A delay between attempts is half the sum of the earlier delays, within these limits. A new
@@ -212,7 +213,7 @@ impl Interceptor for RoutingHeaders {
 }
 
 struct Known {
-    /// Members' addresses: first the configured ones, then those learned from views.
+    /// The configured addresses and the members', in the order in which they are tried.
     addrs: Vec<String>,
     /// The storage nodes' addresses in the last view.
     nodes: Vec<String>,
@@ -223,6 +224,7 @@ struct Known {
 
 struct Inner {
     config: ControlConfig,
+    memory: MemberMemory,
     known: Mutex<Known>,
     /// The highest revision seen in any answer.
     revision: AtomicU64,
@@ -266,26 +268,47 @@ impl ControlClient {
     /// # Panics
     /// When no member is given.
     pub fn new(config: ControlConfig) -> Self {
+        Self::remembering(config, MemberMemory::default())
+    }
+
+    /// Like [`Self::new`]. The client also tries the members in `memory`, and keeps it up to date.
+    #[doc(hidden)]
+    pub fn remembering(config: ControlConfig, memory: MemberMemory) -> Self {
         assert!(
             !config.members.is_empty(),
             "a control client needs the address of a member"
         );
+        let cluster = OnceLock::new();
+        let mut addrs = config.members.clone();
+        let mut first_choices = config.members.clone();
+        if let Some(recalled) = memory.recall() {
+            // Another cluster may have taken over a remembered address.
+            let _ = cluster.set(recalled.cluster);
+            addrs = alternate(&recalled.members, &[addrs, recalled.older].concat());
+            first_choices.retain(|addr| recalled.members.contains(addr));
+            if first_choices.is_empty() {
+                first_choices = recalled.members;
+            }
+        }
+        // Start at a random member, to spread clients over the cluster.
+        let first = &first_choices[Uuid::new_v4().as_bytes()[0] as usize % first_choices.len()];
+        let first = addrs.iter().position(|addr| addr == first).unwrap_or(0);
         let known = Known {
-            addrs: config.members.clone(),
+            addrs,
             nodes: Vec::new(),
             channels: BTreeMap::new(),
             routes: Routes::default(),
-            // Start at a random member, to spread clients over the cluster.
-            next: Uuid::new_v4().as_bytes()[0] as usize,
+            next: first.wrapping_sub(1),
         };
         Self {
             token: None,
             returns_codes: false,
             inner: Arc::new(Inner {
                 config,
+                memory,
                 known: Mutex::new(known),
                 revision: AtomicU64::new(0),
-                cluster: OnceLock::new(),
+                cluster,
                 tried_renewal: AtomicBool::new(false),
             }),
         }
@@ -314,33 +337,33 @@ impl ControlClient {
         self.inner.config.deadline
     }
 
-    /// Whether `cluster` is this client's cluster, which the first view fixes. Views are committed,
-    /// so a cluster that failed to form is never chosen. A cluster has no id until its first
-    /// command, and that is accepted too.
+    /// Whether `cluster` is this client's cluster, which a remembered list or the first view fixes.
+    /// Views are committed, so a cluster that failed to form is never chosen. A cluster has no id
+    /// until its first command, and that is accepted too.
     fn is_ours(&self, cluster: ClusterId) -> bool {
         cluster == ClusterId::default() || *self.inner.cluster.get_or_init(|| cluster) == cluster
     }
 
     /// Learns from a view. Returns false, and learns nothing, if the view belongs to another
     /// cluster.
-    pub(super) fn saw_view(&self, view: &ClusterView) -> bool {
+    #[doc(hidden)]
+    pub fn saw_view(&self, view: &ClusterView) -> bool {
         if !self.is_ours(view.id) {
             return false;
         }
         self.saw(view.revision);
         self.tls().observe(view);
+        let is_current = !view.stale && view.revision >= self.revision();
+        if is_current {
+            self.inner.memory.learn(view);
+        }
         let mut known = self.known();
         // A removed member's host may be gone, and each attempt there would cost a timeout.
-        if view.membership.is_dynamic() && !view.stale && view.revision >= self.revision() {
-            let is_member = |addr: &String| {
-                view.members
-                    .iter()
-                    .any(|member| member.control_addr == *addr)
-            };
-            let is_wanted =
-                |addr: &String| is_member(addr) || self.inner.config.members.contains(addr);
-            known.addrs.retain(is_wanted);
-            known.channels.retain(|addr, _| is_wanted(addr));
+        if is_current && view.membership.is_dynamic() {
+            let members = view.members.iter().map(|it| it.control_addr.clone());
+            let addrs = alternate(&Vec::from_iter(members), &self.inner.config.members);
+            known.channels.retain(|addr, _| addrs.contains(addr));
+            known.addrs = addrs;
         }
         let nodes = view
             .members
@@ -438,7 +461,10 @@ impl ControlClient {
                         why
                     }
                     Ok(Tried::Denied(why)) => {
-                        denials += 1;
+                        // A former member's host may belong to another cluster by now.
+                        if !self.inner.memory.excludes(&addr) {
+                            denials += 1;
+                        }
                         if denials >= known.addrs.len().min(MAX_DENIALS) {
                             return Err(ControlError::Denied {
                                 member: addr,
@@ -1034,6 +1060,11 @@ impl ControlClient {
         self.known().addrs.clone()
     }
 
+    /// For another client of the same process.
+    pub fn memory(&self) -> MemberMemory {
+        self.inner.memory.clone()
+    }
+
     /// The highest revision seen in any answer.
     pub fn revision(&self) -> u64 {
         self.inner.revision.load(Ordering::Relaxed)
@@ -1062,6 +1093,7 @@ impl ControlClient {
             let error = match fresh {
                 Ok(status) => {
                     let status = self.status_checked(status)?;
+                    self.inner.memory.stored().await;
                     self.follow_rotation().await;
                     return Ok(status);
                 }

@@ -166,6 +166,8 @@ impl Runner {
         let Some(JobThreads { runtime, context }) = &self.threads else {
             return;
         };
+        // The members may have been replaced since the last job.
+        context.control.saw_view(&self.views.borrow());
         job.epoch = job.epoch.saturating_add(1);
         job.gateway = Some(gateway);
         tracing::info!(
@@ -208,7 +210,7 @@ fn start_threads(host: &BackupHost, views: &ViewReceiver) -> io::Result<JobThrea
         ..ControlConfig::new(host.control.members())
     };
     let context = Context {
-        control: ControlClient::new(config),
+        control: ControlClient::remembering(config, host.control.memory()),
         repositories: host.repositories.unopened(),
         views: views.clone(),
         asked: host.repository_asked.subscribe(),

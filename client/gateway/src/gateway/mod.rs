@@ -47,7 +47,7 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use client_control::control::{ControlClient, ControlConfig, ViewReceiver};
+use client_control::control::{ControlClient, ControlConfig, MemberMemory, ViewReceiver};
 use client_export::table::SessionTable;
 use client_iscsi::iscsi::server::{PendingTargets, Portal, Registry};
 use client_session::gateway::{forwarding, link_listener, tasks, threads};
@@ -264,10 +264,7 @@ async fn serve(
     if let Some(nvme) = nvme {
         front_ends.0.push(Box::new(nvme));
     }
-    let control = ControlClient::new(ControlConfig {
-        tls: tls.clone(),
-        ..ControlConfig::new(config.members.clone())
-    });
+    let control = control_client(&config, &tls);
     let access = access::Access::new(config.name.clone(), table.clone(), local_policy);
     let shared = Arc::new(Shared {
         shares: shares::Shares::new(config.name.clone(), access.clone()),
@@ -378,6 +375,19 @@ async fn serve(
     Ok(())
 }
 
+fn control_client(config: &GatewayConfig, tls: &Tls) -> ControlClient {
+    let cluster = tls.identity().map(|identity| identity.cluster);
+    let memory = config
+        .state
+        .as_ref()
+        .map(|state| MemberMemory::of_gateway(state, cluster, &config.members));
+    let control = ControlConfig {
+        tls: tls.clone(),
+        ..ControlConfig::new(config.members.clone())
+    };
+    ControlClient::remembering(control, memory.unwrap_or_default())
+}
+
 fn forwarding_service(shared: Arc<Shared>) -> forwarding::Service {
     forwarding::Service {
         gateway: shared.config.name.clone(),
@@ -435,7 +445,7 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
             shared
                 .control
                 .tls()
-                .renew_if_due(&shared.config.members)
+                .renew_if_due(&shared.control.members())
                 .await;
             // Reach a member first: until then this host may not have its address yet.
             shared.control.new_request().await?;
@@ -443,7 +453,8 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
                 // It registers each time that it begins to take calls.
                 return Ok(0);
             }
-            let reached = |addr| reached_at(addr, &shared.config.members).to_string();
+            let members = [shared.config.members.clone(), shared.control.members()].concat();
+            let reached = |addr| reached_at(addr, &members).to_string();
             let advertised = shared.config.advertised().ok().flatten();
             let iscsi = advertised.unwrap_or_else(|| reached(portal));
             let nvme_portal = shared.nvme_port.and_then(|port| {

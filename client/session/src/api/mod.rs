@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client_block::block::SECTOR;
-use client_control::control::{ControlClient, ControlConfig};
+use client_control::control::{ControlClient, ControlConfig, MemberMemory};
 use client_engine::crypt::{Secret, VolumeKey};
 use proto_base::id::ClusterId;
 use proto_cluster::cluster::ClusterStatus;
@@ -69,6 +69,7 @@ struct ConfigFile {
 #[derive(Clone, Debug)]
 pub struct Client {
     config: ControlConfig,
+    memory: MemberMemory,
     cluster: ClusterId,
     /// The name of a gateway's job. Any other client makes up a name for each session.
     job: Option<String>,
@@ -91,13 +92,18 @@ impl Client {
     ///
     /// # Errors
     /// As for [`connect`](Self::connect).
-    pub async fn with_config(mut config: ControlConfig) -> Result<Self, Error> {
+    pub async fn with_config(config: ControlConfig) -> Result<Self, Error> {
+        Self::remembering(config, MemberMemory::default()).await
+    }
+
+    async fn remembering(mut config: ControlConfig, memory: MemberMemory) -> Result<Self, Error> {
         if config.members.is_empty() {
             return Err(Error::Config(
                 "no member address was given; at least one host:port is required".into(),
             ));
         }
-        let view = ControlClient::new(config.clone()).status(false).await?.view;
+        let control = ControlClient::remembering(config.clone(), memory.clone());
+        let view = control.status(false).await?.view;
         for member in view.members {
             if !config.members.contains(&member.control_addr) {
                 config.members.push(member.control_addr);
@@ -105,9 +111,15 @@ impl Client {
         }
         Ok(Self {
             config,
+            memory,
             cluster: view.id,
             job: None,
         })
+    }
+
+    /// A control client's connections run on the runtime that made them, so each user makes its own.
+    fn control(&self) -> ControlClient {
+        ControlClient::remembering(self.config.clone(), self.memory.clone())
     }
 
     fn session_name(&self) -> String {
@@ -130,11 +142,12 @@ impl Client {
             .map_err(|error| invalid(format!("invalid cluster configuration: {error}")))?;
         let tls = Tls::beside(path, file.tls.as_deref())
             .map_err(|error| Error::Config(error.to_string()))?;
-        let client = Self::with_config(ControlConfig {
+        let memory = MemberMemory::of_cluster_file(path, file.id, &tls);
+        let config = ControlConfig {
             tls,
             ..ControlConfig::new(file.members)
-        })
-        .await?;
+        };
+        let client = Self::remembering(config, memory).await?;
         if client.cluster != file.id {
             return Err(invalid(format!(
                 "describes cluster {}, but its members belong to cluster {}; correct the file",
@@ -169,9 +182,7 @@ impl Client {
     /// [`Error::Key`], [`Error::KeyMismatch`] if the volume is not encrypted, or as for
     /// [`open`](Self::open).
     pub async fn open_encrypted(&self, name: &str, secret: &Secret) -> Result<VolumeHandle, Error> {
-        let status = self
-            .status(&ControlClient::new(self.config.clone()))
-            .await?;
+        let status = self.status(&self.control()).await?;
         let volume = status
             .view
             .volume_named(name)
@@ -272,11 +283,11 @@ impl Client {
 impl Client {
     /// A client of the cluster that `control` talks to, with the same identity.
     pub async fn from_control(control: &ControlClient) -> Result<Self, Error> {
-        Self::with_config(ControlConfig {
+        let config = ControlConfig {
             tls: control.tls().clone(),
             ..ControlConfig::new(control.members())
-        })
-        .await
+        };
+        Self::remembering(config, control.memory()).await
     }
 
     /// A client for a backup job, with the identity of the gateway that runs it.
@@ -287,6 +298,7 @@ impl Client {
         };
         Self {
             config,
+            memory: control.memory(),
             cluster,
             job: Some(name),
         }

@@ -46,9 +46,7 @@ pub(super) async fn spawn(client: Client, request: OpenRequest) -> Result<Volume
 }
 
 async fn run(client: Client, request: OpenRequest, reply: OpenReply) {
-    // A control client's connections run on the runtime that made them, so this thread needs its
-    // own.
-    let control = ControlClient::new(client.config.clone());
+    let control = client.control();
     let name = client.session_name();
     let opened = opening::open(&client, &control, &name, &request, || reply.is_closed()).await;
     let Opened {

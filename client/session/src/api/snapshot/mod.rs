@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client_control::control::ControlClient;
 use client_engine::crypt::VolumeKey;
 use proto_base::catalogue::{Catalogue, Origin};
 use proto_cluster::cluster::ClusterView;
@@ -104,7 +103,7 @@ impl Client {
     }
 
     async fn read_catalogue(&self, volume: &str) -> Result<(ClusterView, Catalogue), Error> {
-        let control = ControlClient::new(self.config.clone());
+        let control = self.control();
         let view = self.status(&control).await?.view;
         let info = opening::find(&view, volume)?;
         // A cluster below feature level 4 cannot be asked.

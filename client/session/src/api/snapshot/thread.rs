@@ -67,7 +67,7 @@ impl ReaderThread {
             subject: Arc::new(subject),
             requests,
         };
-        let config = client.config.clone();
+        let control = client.control();
         let subject = handle.subject.clone();
         let name = client.session_name();
         let run = move || {
@@ -79,9 +79,6 @@ impl ReaderThread {
                 Err(error) => return drop(started.send(Err(Error::Thread(error.to_string())))),
             };
             runtime.block_on(async {
-                // A control client's connections run on the runtime that made them, so this thread
-                // needs its own.
-                let control = ControlClient::new(config);
                 let views = match control.watch().await {
                     Ok(views) => views,
                     Err(error) => return drop(started.send(Err(error.into()))),
