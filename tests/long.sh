@@ -66,7 +66,7 @@ backup_seeds() {
 network() {
     build_program || return
     MD99_TESTS_PROGRAM=$(realpath "$program") cargo nextest run --cargo-profile suite "${EVERYTHING[@]}" --run-ignored only --no-capture \
-        -E 'binary_id(tests::cluster) and test(/^(network|drill)::/)'
+        -E 'binary_id(tests::cluster) and test(/^(network|drill|servers)::/)'
 }
 
 provide_cargo_deb() {

@@ -59,6 +59,7 @@ mod remote_backup;
 mod reservations;
 mod resize;
 mod rolling_upgrade;
+mod servers;
 mod service;
 mod shares;
 mod slow_link;
