@@ -102,8 +102,11 @@ pub trait Transport {
 /// Prepares the worker to shut down with staged volumes. A failure does not keep a volume from its
 /// pods.
 pub async fn guard_shutdown(host: &Host) {
-    if let Err(failure) = cli_host::shutdown::arm(host.place().root()).await {
+    static RETRIES: std::sync::Once = std::sync::Once::new();
+    let root = host.place().root();
+    if let Err(failure) = cli_host::shutdown::arm(root).await {
         tracing::warn!("the worker may hang if it shuts down with a staged volume: {failure}");
+        RETRIES.call_once(|| drop(tokio::spawn(cli_host::shutdown::keep_armed(root, || true))));
     }
 }
 

@@ -1,4 +1,4 @@
-//! `md99-paths@.service`: keeps a connected volume's sessions and mounts.
+//! `md99-paths@.service`: keeps a connected volume's sessions and mounts, and the shutdown guard.
 //!
 //! The kernel reconnects a session that has only lost its connection. The watch replaces a session
 //! that no longer exists, for example after `systemctl restart open-iscsi`.
@@ -9,6 +9,8 @@ mod mounts;
 
 use std::time::Duration;
 
+use cli_host::root::Root;
+use cli_host::shutdown;
 use rustix::time::{ClockId, clock_gettime};
 
 pub(super) use self::guard::{LoginGuard, abandon_path, volume_of};
@@ -49,7 +51,11 @@ pub(super) async fn run(name: &str, target: &IscsiTarget, subsystem: &Subsystem<
             volume = guard.volume();
         }
     };
-    tokio::join!(follow_records, mounts::keep(name, &lock, disks));
+    tokio::join!(
+        follow_records,
+        mounts::keep(name, &lock, disks),
+        shutdown::keep_armed(Root::Own, shutdown::has_volume)
+    );
 }
 
 /// A package upgrade also starts the watch of a volume that was logged out by hand.
