@@ -19,6 +19,7 @@ mod purges;
 mod released;
 mod repository;
 pub mod setup;
+mod shutdown;
 
 pub use cli_base::{config, daemon, failure, remote, render, size, versions};
 pub use cli_dev::drill;

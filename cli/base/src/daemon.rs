@@ -124,6 +124,15 @@ pub fn ignore_hangups() -> Outcome {
     Ok(())
 }
 
+/// Tells systemd why the daemon has not stopped yet, and keeps it from killing the daemon.
+#[doc(hidden)]
+pub fn report_wait(status: &str) {
+    /// systemd's default stop timeout, which remains for the stop itself.
+    const STOP_TIMEOUT_US: u32 = 90_000_000;
+    notify(NotifyState::ExtendTimeoutUsec(STOP_TIMEOUT_US));
+    notify(NotifyState::Status(status));
+}
+
 /// Does nothing unless a service manager has set `NOTIFY_SOCKET`.
 fn notify(state: NotifyState) {
     if let Err(error) = sd_notify::notify(false, &[state]) {

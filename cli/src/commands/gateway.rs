@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use client_gateway::gateway::{GatewayConfig, GatewayError};
+use client_gateway::gateway::{GatewayConfig, GatewayError, Observer};
 use proto_tls::tls::Tls;
 use serde_json::json;
 
@@ -12,6 +12,7 @@ use crate::daemon::{DaemonArgs, StopSignals, become_io_flusher, end_on_panic, op
 use crate::daemon_config::read_config;
 use crate::failure::{Failure, Outcome};
 use crate::metrics::{self, Source};
+use crate::shutdown::{Daemon, HostShutdown};
 use crate::{render, status};
 
 /// `cluster list-gateways`.
@@ -71,12 +72,15 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     become_io_flusher();
     let run = async {
         let listen = config.metrics_addr()?;
-        let shutdown = |observer| {
+        let shutdown = |observer: Observer| async move {
+            let host = HostShutdown::follow(Daemon::Gateway(observer.clone()));
             metrics::serve_until(
                 listen,
                 Source::Gateway(observer),
                 stop.ready_until_stopped(),
             )
+            .await;
+            host.wait().await;
         };
         client_gateway::gateway::run_observed(tls, config, shutdown).await
     };

@@ -18,6 +18,7 @@ use crate::daemon_config::read_config;
 use crate::failure::{Failure, Outcome};
 use crate::metrics::{self, MemberState, Source};
 pub use crate::render::warn_stale;
+use crate::shutdown::{Daemon, HostShutdown};
 use crate::{notify, render, size, status};
 
 /// How often a member without a cluster checks whether it has one.
@@ -66,8 +67,12 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let shutdown = |services: Services| {
         tokio::spawn(notify::run(services.clone(), path.to_owned()));
         tokio::spawn(remember_members(services.clone()));
+        let host = HostShutdown::follow(Daemon::Member(services.clone()));
         let source = Source::Member(Arc::new(move || Box::pin(sample_member(services.clone()))));
-        metrics::serve_until(listen, source, stop.ready_until_stopped())
+        async move {
+            metrics::serve_until(listen, source, stop.ready_until_stopped()).await;
+            host.wait().await;
+        }
     };
     node_daemon::daemon::run_observed(config, host, shutdown)
         .await

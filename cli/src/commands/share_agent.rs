@@ -35,7 +35,18 @@ pub async fn daemon(config: Option<&Path>, args: AgentArgs) -> Outcome {
     } else {
         Root::Own
     };
-    let stop = Box::pin(stop.ready_until_stopped());
-    cli_share::run(state_directory(path, &config), root, stop).await;
+    tokio::spawn(cli_host::shutdown::keep_armed(
+        root,
+        cli_host::shutdown::has_volume,
+    ));
+    let dir = state_directory(path, &config);
+    let stop = Box::pin({
+        let dir = dir.clone();
+        async move {
+            stop.ready_until_stopped().await;
+            crate::shutdown::agent::wait(&dir).await;
+        }
+    });
+    cli_share::run(dir, root, stop).await;
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Hypervisors' images, libvirt's XML and hyperconverged hosts. `tests/vm/libvirt` runs a real
 //! guest.
 
+mod shutdown;
+
 use crate::encryption::shell;
 use crate::hosts::{Hosts, tokens};
 use crate::manual::marked_blocks;

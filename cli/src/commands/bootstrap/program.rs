@@ -23,6 +23,11 @@ const FILES: &[(&str, &str)] = &[
     deployed!("systemd", "md99-node.service", "/usr/lib/systemd/system"),
     deployed!("systemd", "md99-paths@.service", "/usr/lib/systemd/system"),
     deployed!("systemd", "md99-shares.service", "/usr/lib/systemd/system"),
+    deployed!(
+        "systemd",
+        "md99-shutdown-notice.service",
+        "/usr/lib/systemd/system"
+    ),
     deployed!("systemd", "md99-volume@.service", "/usr/lib/systemd/system"),
     deployed!(
         "systemd",

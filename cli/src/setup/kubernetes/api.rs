@@ -137,6 +137,14 @@ impl Kubernetes {
             .collect())
     }
 
+    /// The pods may list the nodes, but not get one.
+    pub async fn node(&self, name: &str) -> Outcome<Option<Value>> {
+        let selector = escape(&format!("metadata.name={name}"));
+        let path = format!("/api/v1/nodes?fieldSelector={selector}");
+        let nodes = self.client.list(&path).await.map_err(failed)?;
+        Ok(nodes.into_iter().find(|it| it["metadata"]["name"] == name))
+    }
+
     /// Sets annotations of a node. Their names get the driver's name as a prefix.
     pub async fn annotate(&self, node: &str, values: &[(&str, String)]) -> Outcome {
         let annotations: BTreeMap<String, &String> = values

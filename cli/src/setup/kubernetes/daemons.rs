@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use proto_cluster::cluster::HealingSettings;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
@@ -80,14 +81,18 @@ impl Daemons {
     }
 
     /// Stops the daemons in reverse order, so that the gateway closes its volumes while the node
-    /// still serves.
-    pub async fn stop(self) {
+    /// still serves. If the host shuts down, each may first wait for other hosts.
+    pub async fn stop(self, is_host_shutting_down: bool) {
+        let mut limit = STOP_TIMEOUT;
+        if is_host_shutting_down {
+            limit += Duration::from_millis(HealingSettings::MAX_SHUTDOWN_WAIT_MS);
+        }
         for daemon in self.all.into_iter().rev() {
             let Some(mut child) = daemon.child else {
                 continue;
             };
             terminate(&child);
-            if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+            if timeout(limit, child.wait()).await.is_err() {
                 tracing::warn!(
                     daemon = daemon.verb,
                     "killing a daemon that has not stopped in time"

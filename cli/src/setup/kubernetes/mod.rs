@@ -5,6 +5,7 @@
 //! then runs a node, a gateway and the REST API, or only a witness (`daemons`), on the host's
 //! storage network and directories (`network`, `pools`). It answers the kubelet's probe
 //! (`readiness`), and publishes what other pods and the CSI driver need (`publish`, `worker`, `api`).
+//! `shutdown` passes the node's shutdown on to the daemons.
 //! `manager` creates these pods, and decides when they may stop.
 
 mod api;
@@ -16,6 +17,7 @@ mod network;
 mod pools;
 mod publish;
 mod readiness;
+mod shutdown;
 mod start;
 mod worker;
 
@@ -211,15 +213,21 @@ async fn run_pod(args: StorageArgs, kubernetes: Kubernetes) -> Outcome {
     if pod.args.require_mounts {
         pod.check_chart_mounts()?;
     }
+    super::layout::remove(&pod.notice_file())?;
     let manager = Manager::new(&pod.kubernetes, &pod.args.release, &pod.name)?;
     let outcome = tokio::select! {
         () = signals.stop() => Ok(()),
         failure = pod.supervise() => Err(failure),
         never = readiness::serve(listener, &pod.obstacle) => match never {},
         never = Box::pin(pod.check_nvme()) => match never {},
+        never = Box::pin(pod.follow_shutdown()) => match never {},
         failure = Box::pin(pod.serve(&manager)) => Err(failure),
     };
-    tokio::join!(manager.resign(), pod.daemons.take().stop());
+    let stop = async {
+        pod.update_notice().await;
+        pod.daemons.take().stop(pod.notice_file().exists()).await;
+    };
+    tokio::join!(manager.resign(), Box::pin(stop));
     outcome
 }
 

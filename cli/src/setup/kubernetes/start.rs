@@ -31,6 +31,9 @@ impl Pod {
         }
         let mut daemons = self.daemons.borrow_mut();
         daemons.environment = self.node_environment()?;
+        daemons
+            .environment
+            .push((crate::shutdown::NOTICE_VARIABLE, self.notice_file().into()));
         daemons.add("node", &self.config_file(), Vec::new());
         Ok(())
     }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client_block::clock::{now_ms, now_us};
+use client_control::control::ControlClient;
 use client_engine::volume::VolumeCommand;
-use proto_cluster::cluster::ClusterView;
+use proto_cluster::cluster::{ClusterView, Reason};
 use proto_cluster::stats::{ForwardingSample, GatewaySample, InitiatorSample, VolumeSample};
 use proto_grpc::pb;
 use proto_grpc::pb::gateway_statistics_server::GatewayStatistics;
@@ -15,8 +16,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
-use super::Shared;
 use super::owner::OpenSession;
+use super::{GatewayConfig, Shared};
 
 /// How long the volumes' threads may take to answer.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,6 +44,23 @@ impl Observer {
     /// The metadata, once the gateway has reached the cluster.
     pub fn view(&self) -> Option<Arc<ClusterView>> {
         self.0.views.get().map(|views| views.borrow().clone())
+    }
+
+    #[doc(hidden)]
+    pub fn config(&self) -> &GatewayConfig {
+        &self.0.config
+    }
+
+    /// The gateway's connection to the cluster.
+    #[doc(hidden)]
+    pub fn control(&self) -> &ControlClient {
+        &self.0.control
+    }
+
+    /// Sets what the gateway reports about its host's shutdown guard.
+    #[doc(hidden)]
+    pub fn set_guard_fault(&self, fault: Option<Reason>) {
+        self.0.shares.guard_fault.send_replace(fault);
     }
 
     /// Samples every open volume.

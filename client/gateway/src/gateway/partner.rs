@@ -16,7 +16,7 @@ use client_session::gateway::{forwarding, tasks};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto_base::id::VolumeId;
-use proto_cluster::cluster::{ClusterView, Protocol, VolumeInfo, VolumeState};
+use proto_cluster::cluster::{ClusterView, Principal, Protocol, VolumeInfo, VolumeState};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -442,10 +442,26 @@ impl Partner {
         }
     }
 
+    /// Whether the owner has closed the volume for a shutdown that includes this host, and no
+    /// initiator waits here. The volume then keeps its owner for the next boot.
+    fn is_shut_down(&self, volume: &VolumeInfo) -> bool {
+        let view = self.views.borrow();
+        let is_marked = |gateway: &str| {
+            let gateway = Principal::Gateway(gateway.to_owned());
+            view.membership.shutting_down.contains(&gateway)
+        };
+        let target = view.target_name(volume);
+        let has_no_login = || {
+            let sessions = self.shared.table.sessions();
+            sessions.iter().all(|session| session.target != target)
+        };
+        volume.gateways().all(is_marked) && volume.session.owner().is_none() && has_no_login()
+    }
+
     async fn take_over(&self, volume: &VolumeInfo, verdict: TakeOver, reason: &str) {
         let shared = &self.shared;
         let from = volume.export.as_deref().unwrap_or_default();
-        if self.is_healthy() {
+        if self.is_healthy() || self.is_shut_down(volume) {
             return;
         }
         if verdict == TakeOver::AwaitReplay && !self.is_wait_logged.swap(true, Ordering::Relaxed) {

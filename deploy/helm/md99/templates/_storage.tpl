@@ -88,7 +88,8 @@ spec:
     - {key: node-role.kubernetes.io/etcd, operator: Exists}
     - {key: CriticalAddonsOnly, operator: Exists}
   {{- end }}
-  terminationGracePeriodSeconds: 150
+  # The daemons need up to 150 s. When the node shuts down, they may first serve other nodes for 180 s.
+  terminationGracePeriodSeconds: 330
   containers:
     - {{ include "md99.storageContainer" (list $ "kubernetes-storage" (print $storage.stateDir (ternary "" "/witness" $stores))) | indent 6 | trim }}
         - --node=$(NODE_NAME)

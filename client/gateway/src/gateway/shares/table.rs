@@ -69,6 +69,8 @@ pub(in crate::gateway) struct Shares {
     gateway: String,
     access: Arc<Access>,
     pub(super) state: watch::Sender<State>,
+    /// Set while the host's shutdown guard is not armed, which the agent tries to mend.
+    pub guard_fault: watch::Sender<Option<Reason>>,
 }
 
 impl Shares {
@@ -77,6 +79,7 @@ impl Shares {
             gateway,
             access,
             state: watch::Sender::default(),
+            guard_fault: watch::Sender::default(),
         }
     }
 
@@ -239,7 +242,8 @@ impl Shares {
         Some(Reason { cause, ..fault })
     }
 
-    /// Why this host cannot serve its shares, including those of which it is only the partner.
+    /// Why this host cannot serve its shares, including those of which it is only the partner,
+    /// and the fault of its shutdown guard.
     pub fn host_faults(&self) -> Vec<Reason> {
         let state = self.state.borrow();
         let faults = state
@@ -247,7 +251,12 @@ impl Shares {
             .iter()
             .filter_map(|it| self.host_fault(&state, *it));
         let distinct: BTreeSet<_> = faults.collect();
-        distinct.into_iter().take(MAX_WARNINGS / 2).collect()
+        let guard = self.guard_fault.borrow().clone();
+        distinct
+            .into_iter()
+            .take(MAX_WARNINGS / 2)
+            .chain(guard)
+            .collect()
     }
 
     /// The addresses of a share's clients, or `None` for another volume.
