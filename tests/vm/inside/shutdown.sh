@@ -155,10 +155,14 @@ power_off() { systemd-run --quiet --on-active=1 --timer-property=AccuracySec=1 s
 # ext4 would write an overwritten file back at once.
 write_cached() { rm -f "/mnt/$1/cached" && cp cached "/mnt/$1/cached"; }
 
-leave_with_quorum() {
+cache_writes() {
     local name
     prepare_to_leave
     for name in $(volumes); do write_cached "$name"; done
+}
+
+leave_with_quorum() {
+    cache_writes
     power_off
 }
 
@@ -197,4 +201,147 @@ left_cleanly() {
 gave_up_its_volumes() {
     left_without_hanging
     grep -q 'has stalled' guard.log || fail "no volume stalled, although the host had no quorum"
+}
+
+# Leaves the log of the last boot's daemons in daemons.log.
+read_daemons_log() { journalctl --boot="$(<last-boot)" -o cat -u md99-node -u md99-gateway >daemons.log; }
+
+waited_for_no_host() {
+    read_daemons_log
+    grep -q 'this host has begun to shut down' daemons.log || fail "the daemons got no notice"
+    ! grep 'serving other hosts' daemons.log || fail "a daemon waited, although no other host needed it"
+}
+
+gave_up_on_no_host() {
+    read_daemons_log
+    ! grep 'not waiting for other hosts' daemons.log || fail "a daemon gave up"
+    ! grep 'not closed in time' daemons.log || fail "the gateway left a session open"
+}
+
+waited_for() {
+    read_daemons_log
+    grep "$1 is logged in" daemons.log || fail "no daemon waited for $1"
+}
+
+# ---- The guard
+
+guard_is_reported() { prints shutdown-guard-unarmed cluster status --json >/dev/null; }
+
+guard_is_not_reported() { healthy && ! guard_is_reported; }
+
+guard_is_reported_and_armed_again() {
+    local dir=/run/systemd/system/md99-shutdown-release.service.d
+    mkdir -p $dir
+    printf '%s\n' '[Unit]' 'AssertPathExists=!/run/refuse-guard' >$dir/refuse.conf
+    systemctl daemon-reload
+    touch /run/refuse-guard
+    systemctl stop md99-shutdown-release
+    await guard_is_reported
+    await prints 'the shutdown guard is not armed' journalctl --boot -o cat -u md99-shares -u 'md99-paths@*'
+    rm /run/refuse-guard
+    await shutdown_guard_is_armed
+    await guard_is_not_reported
+}
+
+# ---- The UPS
+
+set_ups_status() {
+    printf '%s\n' "ups.status: $1" 'TIMER 1' >/etc/nut/ups.new
+    mv /etc/nut/ups.new /etc/nut/ups.seq
+}
+
+# No unit of NUT is enabled, so the next boot has none of this.
+start_ups() {
+    echo MODE=netserver >/etc/nut/nut.conf
+    printf '%s\n' '[ups]' 'driver = dummy-ups' 'port = ups.seq' >/etc/nut/ups.conf
+    printf '%s\n' 'LISTEN 10.0.0.1' 'MAXAGE 120' >/etc/nut/upsd.conf
+    printf '[%s]\npassword = test\nupsmon %s\n' primary primary secondary secondary >/etc/nut/upsd.users
+    set_ups_status OL
+    systemd-tmpfiles --create nut-common-tmpfiles.conf
+    systemd-run --quiet --unit=dummy-ups /usr/lib/nut/dummy-ups -F -a ups
+    systemctl start nut-server
+    await prints '^OL$' upsc ups@10.0.0.1 ups.status
+}
+
+# monitor_ups primary|secondary
+monitor_ups() {
+    if [ "$1" = secondary ]; then
+        echo MODE=netclient >/etc/nut/nut.conf
+        systemctl mask --runtime nut-server
+    fi
+    printf '%s\n' "MONITOR ups@10.0.0.1 1 $1 test $1" 'SHUTDOWNCMD "/usr/bin/systemctl poweroff"' 'POWERDOWNFLAG /etc/killpower' \
+        'DEADTIME 120' >/etc/nut/upsmon.conf
+    systemctl start nut-monitor
+}
+
+ups_has_three_monitors() { [ "$(upsc -c ups@10.0.0.1 | wc -l)" = 3 ]; }
+
+drain_battery() { set_ups_status 'OB LB'; }
+
+# ---- The stand-in for a virtual machine. It has a raw disk, and the name of libvirt's unit, by which md99's units are ordered.
+
+# records LABEL FIRST COUNT: prints blocks of 4 KiB, each with the label and its number.
+records() {
+    local number
+    for ((number = $2; number < $2 + $3; number++)); do printf '%-4095s\n' "$1 $number"; done
+}
+
+# run_machine LABEL SECONDS: writes and flushes a record every second, and for that long after SIGTERM. Its last records are
+# cached until the final flush. The first error ends it without the message.
+run_machine() {
+    local count=0 most=4000 cached=64 delay_s=$2 end_s='' device
+    device=$(<machine.disk)
+    trap 'end_s=$((SECONDS + delay_s))' TERM
+    while [ $count -lt $most ] && { [ -z "$end_s" ] || [ $SECONDS -lt "$end_s" ]; }; do
+        records "$1" $count 1 | dd of="$device" bs=4096 seek=$count iflag=fullblock oflag=direct conv=fsync status=none
+        count=$((count + 1))
+        touch /run/machine-writes
+        sleep 1
+    done
+    records "$1" $count $cached | dd of="$device" bs=4096 seek=$count iflag=fullblock conv=fsync status=none
+    echo "machine $1 has flushed $((count + cached)) records" >/dev/console
+}
+
+# start_machine LABEL SECONDS
+start_machine() {
+    if [ ! -e machine.disk ]; then
+        create "machine-$HOSTNAME"
+        connect "machine-$HOSTNAME" >machine.disk
+    fi
+    await test -b "$(<machine.disk)"
+    cat >/run/systemd/system/libvirt-guests.service <<UNIT
+[Service]
+WorkingDirectory=/root
+ExecStart=/bin/bash -c '. inside/common.sh; . inside/shutdown.sh; run_machine $1 $2'
+KillMode=mixed
+TimeoutStopSec=300
+UNIT
+    systemctl daemon-reload
+    systemctl start libvirt-guests
+    await test -e /run/machine-writes
+}
+
+# file_has_records FILE LABEL COUNT
+file_has_records() {
+    [ "$3" -gt 64 ] || fail "the machine has written only '$3' records"
+    records "$2" 0 "$3" | cmp --bytes=$(($3 * 4096)) - "$1"
+}
+
+# disk_has_records LABEL COUNT
+disk_has_records() {
+    await systemctl --quiet is-active "md99-volume@machine-$HOSTNAME.service"
+    await test -b "$(<machine.disk)"
+    file_has_records "$(<machine.disk)" "$@"
+}
+
+# image_has_records VOLUME LABEL COUNT: reads a volume whose only gateway is off.
+image_has_records() {
+    rm -f image.raw
+    cluster export-image "$1" image.raw
+    file_has_records image.raw "$2" "$3"
+}
+
+is_served_here() {
+    cluster show-volume "$1" --json | jq -e --arg own "$HOSTNAME-gw" \
+        '.export == $own and .owner_heard and (.report.mirrors | length > 0 and all(.waiting == null))'
 }
