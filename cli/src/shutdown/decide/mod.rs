@@ -17,7 +17,7 @@ use proto_placement::stops::{self, Daemons, HandOver, is_gateway_up};
 /// Gateways give up this much earlier than members, so that they still close their sessions.
 const CLOSE_MS: u64 = 10_000;
 
-/// A process that has been told to stop. A host stops them in this order.
+/// A process that has received SIGTERM. A host stops them in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Waiter {
     /// The share agent of this gateway. The host's own volumes are still connected then.
@@ -36,7 +36,7 @@ pub enum GatewayAnswer {
     Silent,
 }
 
-/// By the gateway's name. A gateway that is left out is not waited for.
+/// By the gateway's name. The waiter ignores a gateway that the map lacks.
 pub type GatewayAnswers = BTreeMap<String, GatewayAnswer>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
