@@ -65,6 +65,7 @@ mod shares;
 mod slow_link;
 mod snapshots;
 mod snapshots_faults;
+mod stops;
 mod support;
 mod support_bundle;
 mod tls;

@@ -206,6 +206,7 @@ impl World {
         };
         let facts = Facts {
             separated: Default::default(),
+            verdicts: Default::default(),
             view,
             unix_ms: self.env.now() / MS,
             up: nodes.map(|node| NodeId(node as u64 + 1)).collect(),

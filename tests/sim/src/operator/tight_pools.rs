@@ -101,6 +101,7 @@ impl World {
             unix_ms: self.env.now() / MS,
             up: up.map(|node| NodeId(node as u64 + 1)).collect(),
             separated: Default::default(),
+            verdicts: Default::default(),
             gateways: Default::default(),
             below_snapshots: Default::default(),
             blocked: Default::default(),

@@ -17,6 +17,7 @@
 //!   logical unit;
 //! - `device`: the volume session below an arbiter;
 //! - `partitions`: one-way and partial partitions, with and without a partner;
+//! - `stops`: stops every set of hosts that is called safe to stop;
 //! - `faults`: the faults that only a pair can have; `scenarios`: scripted failures.
 //!
 //! The ordinary clients keep sending their requests straight to the owner's session, on the rest of
@@ -33,6 +34,7 @@ mod partitions;
 mod path;
 mod rivals;
 mod scenarios;
+mod stops;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -50,6 +52,7 @@ use self::initiator::MultipathHosts;
 use self::nvme::Target;
 pub use self::partitions::{Dropped, Partition};
 pub use self::scenarios::Outage;
+pub use self::stops::StopTally;
 use super::checker::Checker;
 use super::gateway::Gateway;
 use super::net::Party;

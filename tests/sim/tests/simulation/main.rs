@@ -17,4 +17,5 @@ mod seeds;
 mod site_outage;
 mod slow_links;
 mod snapshots;
+mod stops;
 mod two_gateways;
