@@ -69,6 +69,10 @@ impl Command {
             {
                 FeatureLevel::BACKGROUND_SHARE
             }
+            Self::Healing(HealingCommand::DateMaintenance { .. }) => {
+                FeatureLevel::MAINTENANCE_DATES
+            }
+            Self::Healing(HealingCommand::SetGatewayZone { .. }) => FeatureLevel::GATEWAY_ZONES,
             Self::Healing(HealingCommand::StepResize { .. })
             | Self::Resize(ResizeCommand::Want { .. }) => FeatureLevel::RESIZE_MOVES,
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,

@@ -130,6 +130,12 @@ impl FeatureLevel {
     /// Daemons record that their hosts shut down, and wait for each other. An owner hands a block
     /// volume to its partner.
     pub const JOINT_SHUTDOWN: Self = Self(7);
+    /// The start of a node's maintenance.
+    #[doc(hidden)]
+    pub const MAINTENANCE_DATES: Self = Self(7);
+    /// The zones that gateways have in their configurations.
+    #[doc(hidden)]
+    pub const GATEWAY_ZONES: Self = Self(7);
 
     /// Checks that a cluster at this level may use `feature`, which level `needed` introduces.
     ///

@@ -7,6 +7,7 @@ use proto_base::id::VolumeId;
 use proto_cluster::cluster::*;
 
 use crate::stops::{gateway_zones, is_gateway_up};
+use crate::verdict::{Verdict, judge};
 
 /// Like [`GatewayChoice::partner`], but a gateway in another zone comes first, unless it would shut
 /// out an initiator.
@@ -51,6 +52,7 @@ pub struct PartnerMove {
 pub fn partner_moves(status: &ClusterStatus) -> Vec<PartnerMove> {
     let view = &status.view;
     let zones = gateway_zones(status);
+    let verdicts = judge(view, &status.network);
     let mut served = BTreeMap::<&str, usize>::new();
     for gateway in view.volumes.iter().flat_map(VolumeInfo::gateways) {
         *served.entry(gateway).or_default() += 1;
@@ -73,11 +75,17 @@ pub fn partner_moves(status: &ClusterStatus) -> Vec<PartnerMove> {
                 && is_gateway_up(status, &it.name)
                 && !view.is_gateway_in_maintenance(it)
                 && is_ready_for_share
+                && verdicts.gateway(&it.name) <= Verdict::Slow
                 && (has_same_reach(partner, it) || are_local(partner, it))
                 && can_replace(status, volume, partner, it)
         };
         let fit = view.gateways.iter().filter(is_fit);
-        let Some(to) = fit.min_by_key(|it| served.get(it.name.as_str()).copied()) else {
+        let Some(to) = fit.min_by_key(|it| {
+            (
+                verdicts.gateway(&it.name),
+                served.get(it.name.as_str()).copied(),
+            )
+        }) else {
             continue;
         };
         *served.entry(&to.name).or_default() += 1;
@@ -162,7 +170,7 @@ mod tests {
     use proto_cluster::level::Software;
 
     use super::*;
-    use crate::stops::tests::paired;
+    use crate::stops::tests::{firewall, paired};
 
     /// Hosts 1 and 2 are in the east, with both gateways of `tank`. Hosts 3 and 4 are in the west.
     fn two_sites() -> ClusterStatus {
@@ -201,11 +209,27 @@ mod tests {
     }
 
     #[test]
+    fn a_gateway_without_a_node_is_in_its_configured_zone() {
+        let mut status = two_sites();
+        status.view.gateways[1].control_addr = "10.0.0.9:7410".into();
+        assert!(targets(&status).is_empty());
+        status.view.healing.gateway_zones = [("gateway-2".into(), "east".into())].into();
+        assert_eq!(targets(&status), ["gateway-3"]);
+    }
+
+    #[test]
     fn pairs_in_one_zone_spread_evenly_over_the_other() {
         let mut status = two_sites();
         status.view.volumes.push(status.view.volumes[0].clone());
         assert_eq!(targets(&status), ["gateway-3", "gateway-4"]);
         status.view.volumes[0].options.failover.partner = Some("gateway-3".into());
+        assert_eq!(targets(&status), ["gateway-4"]);
+    }
+
+    #[test]
+    fn no_partner_moves_behind_a_firewall() {
+        let mut status = two_sites();
+        firewall(&mut status, 3);
         assert_eq!(targets(&status), ["gateway-4"]);
     }
 

@@ -27,19 +27,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         .iter()
         .filter(|volume| volume.is_needed())
         .collect();
-    for node in view
-        .healing
-        .maintenance
-        .iter()
-        .map(|node| name(view, *node))
-    {
-        let what = format!("{node} is in maintenance, so its replicas are not rebuilt");
-        let next = format!("run `cluster maintenance {node} off` when the work is done");
-        report
-            .problem(Health::Healthy, ReasonCode::Maintenance, what, next)
-            .planned_if(true)
-            .counted_as("nodes");
-    }
+    super::maintenance::add(status, report);
     let outage: Vec<String> = cluster
         .outage()
         .into_iter()

@@ -19,6 +19,7 @@ mod hosts;
 mod json;
 mod library;
 mod lookup;
+mod maintenance;
 mod membership;
 mod network;
 pub mod overview;

@@ -8,6 +8,7 @@ use proto_cluster::cluster::{
 };
 use proto_cluster::level::FeatureLevel;
 use proto_placement::pairs::choose_partner;
+use proto_placement::verdict::{Verdict, judge};
 
 use super::error::require_level;
 use super::shares::is_host_unready;
@@ -150,7 +151,7 @@ impl<'a> Chooser<'a> {
             .preferred
             .iter()
             .map(String::as_str)
-            .find(|name| self.is_usable(name));
+            .find(|name| self.is_usable(name) && !self.is_cut_off(name));
         let remote = self
             .host
             .remote
@@ -204,6 +205,7 @@ impl<'a> Chooser<'a> {
                     .find(|it| {
                         it.name != owner.name
                             && self.is_usable(&it.name)
+                            && !self.is_cut_off(&it.name)
                             && !(self.is_share && is_host_unready(self.status, &it.name))
                             && Reach::of(owner, Some(it), self.floating).is_ok()
                     });
@@ -239,6 +241,10 @@ impl<'a> Chooser<'a> {
         is_up(self.status, gateway) && self.can_serve(gateway)
     }
 
+    fn is_cut_off(&self, gateway: &str) -> bool {
+        judge(&self.status.view, &self.status.network).gateway(gateway) == Verdict::CutOff
+    }
+
     /// The best running gateway to pair with `beside`, or else to own the volume alone.
     fn best(&self, beside: Option<&GatewayInfo>) -> Option<&'a GatewayInfo> {
         let view = &self.status.view;
@@ -255,26 +261,17 @@ impl<'a> Chooser<'a> {
         if self.is_share && up.iter().any(is_ready) {
             up.retain(is_ready);
         }
-        // A gateway behind a broken link would start the volume with fewer replicas. A loopback
-        // portal is chosen for its host instead.
-        let unreached = |name: &str| {
-            let nodes = view.members.iter();
-            nodes
-                .filter_map(|node| self.status.network.data_fault(name, node.id))
-                .count()
-        };
+        // A host with faulty links comes last. A loopback portal is chosen for its host instead.
         let is_exchangeable = |name: &str| {
             beside.is_none_or(|it| it.name != name)
                 && view
                     .gateway(name)
                     .is_some_and(|it| it.reach() == Reach::Network)
         };
-        let fewest = up
-            .iter()
-            .filter(|it| is_exchangeable(it))
-            .map(|it| unreached(it))
-            .min();
-        up.retain(|it| !is_exchangeable(it) || Some(unreached(it)) == fewest);
+        let mut best = up.clone();
+        best.retain(|it| is_exchangeable(it));
+        judge(view, &self.status.network).keep_best_gateways(&mut best);
+        up.retain(|it| !is_exchangeable(it) || best.contains(it));
         let here: Vec<&str> = self.host.gateways.iter().map(String::as_str).collect();
         let choice = GatewayChoice {
             view,

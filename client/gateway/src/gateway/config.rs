@@ -50,7 +50,7 @@ pub struct GatewayConfig {
     /// Needs `tls`.
     #[serde(default, skip_serializing_if = "proto_base::is_default")]
     pub remote: bool,
-    /// This host's zone. Reads prefer the replicas on nodes of the same zone.
+    /// This host's zone. Reads prefer the replicas in it, and a partner is chosen outside it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// Threads that serve volumes; by default one per CPU, up to four. If set above 1, large

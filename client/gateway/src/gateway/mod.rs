@@ -343,6 +343,7 @@ async fn serve(
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
     let host_reports = tokio::spawn(shared.control.clone().report_own_host(
         shared.config.name.clone(),
+        shared.config.zone.clone(),
         {
             let shared = shared.clone();
             Box::new(move || shared.shares.host_faults())

@@ -21,6 +21,7 @@ use proto_cluster::level::FeatureLevel;
 use proto_placement::observed::volumes;
 pub(crate) use proto_placement::pairs::can_take_hosts;
 use proto_placement::pairs::choose_partner;
+use proto_placement::verdict::{judge, strands_hosts};
 
 /// A gateway is up while its last renewal is newer than this.
 const UP_WITHIN_MS: u64 = LEASE_MS / 2;
@@ -112,7 +113,10 @@ impl GatewayReplacer {
             .iter()
             .filter(|it| !self.down_ms.contains_key(&it.name))
             .filter(|it| can_take_hosts(status, volume, lost, it));
-        let up: Vec<&str> = able.map(|gateway| gateway.name.as_str()).collect();
+        let mut up: Vec<&str> = able.map(|gateway| gateway.name.as_str()).collect();
+        // The volume waits for its own gateway rather than move out of its hosts' reach.
+        up.retain(|name| !strands_hosts(view, &status.network, &lost.name, name));
+        judge(view, &status.network).keep_best_gateways(&mut up);
         let choice = GatewayChoice {
             view,
             up: &up,
@@ -154,6 +158,7 @@ mod tests {
     use node_metadata::state::fixtures::Bench;
     use proto_base::id::NodeId;
     use proto_cluster::level::Software;
+    use proto_cluster::network::{BrokenLink, LinkFault, Port};
 
     use super::*;
 
@@ -217,6 +222,18 @@ mod tests {
         access.restricted = true;
         access.entries.push(Default::default());
         assert_eq!(outcome(&status).unwrap(), "a to b at 60 s");
+    }
+
+    #[test]
+    fn the_gateway_with_the_best_links_replaces_a_lost_one() {
+        let mut status = cluster("a");
+        status.network.broken.push(BrokenLink {
+            from: Principal::Gateway("b".into()),
+            to: Principal::Node(NodeId(1)),
+            port: Port::Data,
+            fault: LinkFault::Timeout,
+        });
+        assert_eq!(outcome(&status).unwrap(), "a to c at 10 s");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //!
 //! | Part | Job |
 //! |---|---|
-//! | `upkeep` | maintenance sessions and scheduled scrubs |
+//! | `upkeep` | maintenance sessions, scheduled scrubs and the date of a node's maintenance |
 //! | `gateways` | which lost gateways to replace |
 //! | `flattening` | which clones of provisioners to flatten; the control core proposes it |
 //! | `schedule` | when to take scheduled snapshots, and which to delete; the control core runs them |
@@ -20,6 +20,7 @@ mod upkeep;
 
 pub use gateways::GatewayReplacer;
 pub use scheduler::Scheduler;
+pub use upkeep::date_maintenance;
 
 #[cfg(test)]
 mod tests;

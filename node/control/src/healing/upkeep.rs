@@ -1,4 +1,5 @@
-//! Has gateways open the unexported volumes that need work, and starts scheduled scrubs.
+//! Has gateways open the unexported volumes that need work, starts scheduled scrubs, and dates
+//! each node's maintenance.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -223,4 +224,21 @@ pub(super) fn schedule_scrubs(cluster: &ObservedCluster, out: &mut Vec<HealingCo
         .filter(|(_, volume)| can_run(volume))
         .min_by_key(|(overdue_ms, _)| Reverse(*overdue_ms));
     out.extend(next.map(|(_, volume)| set(volume, Some(cluster.unix_ms))));
+}
+
+/// Dates each maintenance that has no date, or a date from a clock that was far ahead.
+pub fn date_maintenance(cluster: &ObservedCluster, out: &mut Vec<HealingCommand>) {
+    let healing = &cluster.view.healing;
+    if cluster.view.feature_level < FeatureLevel::MAINTENANCE_DATES {
+        return;
+    }
+    for node in &healing.maintenance {
+        let since = healing.maintenance_since_unix_ms.get(node);
+        if since.is_none_or(|since| wall_clock::age_ms(cluster.unix_ms, *since).is_none()) {
+            out.push(HealingCommand::DateMaintenance {
+                node: *node,
+                unix_ms: cluster.unix_ms,
+            });
+        }
+    }
 }

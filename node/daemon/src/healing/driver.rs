@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use node_control::control::core::{Reply, Request};
-use node_control::healing::{GatewayReplacer, Scheduler};
+use node_control::healing::{GatewayReplacer, Scheduler, date_maintenance};
 use node_metadata::Command;
 use proto_cluster::cluster::RequestId;
 use proto_placement::observed::ObservedCluster;
@@ -34,7 +34,8 @@ pub async fn run(handle: ControlHandle, own: proto_base::id::NodeId) {
             && *term.get_or_insert(status.term) == status.term
         {
             let cluster = ObservedCluster::of(&status);
-            let healing = scheduler.step(now().boot_ms, &cluster);
+            let mut healing = scheduler.step(now().boot_ms, &cluster);
+            date_maintenance(&cluster, &mut healing);
             let entries = scheduler.trash_in_way(&cluster);
             if !entries.is_empty() {
                 // The answer only says that the nodes are freeing the space.

@@ -3,6 +3,7 @@
 use proto_base::id::NodeId;
 use proto_cluster::check::check_name;
 use proto_cluster::cluster::*;
+use proto_cluster::level::FeatureLevel;
 
 use super::Members;
 use crate::snapshot::BadSnapshot;
@@ -69,9 +70,38 @@ impl Healing {
             members.require(node)?;
             self.state.maintenance.insert(node);
         } else {
-            self.state.maintenance.remove(&node);
+            self.end_maintenance(node);
         }
         Ok(())
+    }
+
+    fn end_maintenance(&mut self, node: NodeId) {
+        self.state.maintenance.remove(&node);
+        self.state.maintenance_since_unix_ms.remove(&node);
+    }
+
+    pub(crate) fn date_maintenance(&mut self, node: NodeId, unix_ms: u64) {
+        if self.state.maintenance.contains(&node) {
+            self.state.maintenance_since_unix_ms.insert(node, unix_ms);
+        }
+    }
+
+    pub(crate) fn set_gateway_zone(
+        &mut self,
+        gateway: String,
+        zone: Option<String>,
+    ) -> Result<(), Refused> {
+        if let Some(zone) = zone {
+            check_name("zone", &zone)?;
+            self.state.gateway_zones.insert(gateway, zone);
+        } else {
+            self.forget_gateway(&gateway);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn forget_gateway(&mut self, gateway: &str) {
+        self.state.gateway_zones.remove(gateway);
     }
 
     /// A subject has at most one job, so a new goal replaces the old one.
@@ -98,10 +128,23 @@ impl Healing {
 
     pub(crate) fn forget_node(&mut self, node: NodeId) {
         self.state.zones.remove(&node);
-        self.state.maintenance.remove(&node);
+        self.end_maintenance(node);
         self.state
             .jobs
             .retain(|job| !job.goal.nodes().any(|named| named == node));
+    }
+
+    /// Checks that a decoded snapshot at this level may have the dates and the gateways' zones.
+    pub(crate) fn check_level(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
+        if !self.state.maintenance_since_unix_ms.is_empty()
+            && level < FeatureLevel::MAINTENANCE_DATES
+            || !self.state.gateway_zones.is_empty() && level < FeatureLevel::GATEWAY_ZONES
+        {
+            return Err(BadSnapshot::senseless(format!(
+                "feature level {level} has neither dates of maintenance nor zones of gateways"
+            )));
+        }
+        Ok(())
     }
 
     /// Checks this part of a decoded snapshot.
@@ -116,6 +159,7 @@ impl Healing {
         self.state
             .zones
             .values()
+            .chain(self.state.gateway_zones.values())
             .try_for_each(|zone| check_name("zone", zone))
             .map_err(BadSnapshot::senseless)
     }
@@ -150,8 +194,6 @@ fn check_settings(settings: &HealingSettings) -> Result<(), Refused> {
 
 #[cfg(test)]
 mod tests {
-    use proto_cluster::level::FeatureLevel;
-
     use super::*;
     use crate::state::tests::Bench;
     use crate::{Command, Metadata};
@@ -175,6 +217,37 @@ mod tests {
         assert_eq!(Metadata::decode(&bytes).unwrap(), bench.machine);
         bytes[0] = 5;
         assert!(Metadata::decode(&bytes).is_err());
+    }
+
+    #[test]
+    fn dates_and_gateway_zones_keep_their_stored_form_and_end_with_their_subjects() {
+        let stored = include_str!("../../../../tests/fixtures/raft-level-7-stops.json");
+        let stored: serde_json::Value = serde_json::from_str(stored).unwrap();
+        let parse = |value: &serde_json::Value| -> Command {
+            proto_cluster::json::from_stored(value.to_string().as_bytes()).unwrap()
+        };
+        for step in stored.as_array().unwrap() {
+            let command = parse(&step["command"]);
+            assert_eq!(serde_json::to_value(&command).unwrap(), step["command"]);
+            assert_eq!(command.needed_level(), FeatureLevel(7));
+            let mut bench = Bench::ready();
+            bench.ok(Command::RaiseFeatureLevel {
+                level: FeatureLevel(7),
+            });
+            bench.ok(parse(&step["before"]));
+            bench.ok(command);
+            let mut bytes = bench.machine.encode();
+            let state: serde_json::Value = serde_json::from_slice(&bytes[1..]).unwrap();
+            assert_eq!(
+                state["healing"][step["key"].as_str().unwrap()],
+                step["state"]
+            );
+            assert_eq!(Metadata::decode(&bytes).unwrap(), bench.machine);
+            bytes[0] = 6;
+            assert!(Metadata::decode(&bytes).is_err());
+            bench.ok(parse(&step["end"]));
+            assert!(is_default(&bench.machine.view(false).healing));
+        }
     }
 
     #[test]

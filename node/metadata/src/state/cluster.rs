@@ -48,6 +48,7 @@ impl Metadata {
             return Err(Refused::not_found(ObjectKind::Gateway, name));
         }
         self.volumes.forget_partner(&name);
+        self.healing.forget_gateway(&name);
         self.members
             .set_shutting_down(Principal::Gateway(name), false, change);
         change.mark();

@@ -103,6 +103,15 @@ pub enum HealingCommand {
         sequence: u64,
         step: ResizeStep,
     },
+    /// Records when a node's maintenance began, unless it has ended.
+    #[doc(hidden)]
+    DateMaintenance { node: NodeId, unix_ms: u64 },
+    /// Records the zone in a gateway's configuration.
+    #[doc(hidden)]
+    SetGatewayZone {
+        gateway: String,
+        zone: Option<String>,
+    },
 }
 
 impl Metadata {
@@ -117,6 +126,11 @@ impl Metadata {
             Configure(update) => self.healing.configure(update)?,
             SetZone { node, zone } => self.healing.set_zone(node, zone, &self.members)?,
             SetMaintenance { node, on } => self.healing.set_maintenance(node, on, &self.members)?,
+            DateMaintenance { node, unix_ms } => self.healing.date_maintenance(node, unix_ms),
+            SetGatewayZone { gateway, zone } => {
+                self.gateways.require([&gateway])?;
+                self.healing.set_gateway_zone(gateway, zone)?;
+            }
             SetRedundancy {
                 volume,
                 replicas,
@@ -304,6 +318,7 @@ impl Metadata {
     /// Checks the scheduler's state and the mirrors' changes in a decoded snapshot.
     pub(crate) fn check_healing(&self) -> Result<(), BadSnapshot> {
         self.healing.check()?;
+        self.healing.check_level(self.feature_level)?;
         if self.healing.view().settings.background_share.is_some()
             && self.feature_level < FeatureLevel::BACKGROUND_SHARE
         {

@@ -19,6 +19,14 @@ pub struct HealingView {
     pub maintenance: BTreeSet<NodeId>,
     /// Oldest first.
     pub jobs: Vec<Job>,
+    /// When the leader first saw each node in maintenance. Needs feature level 7.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub maintenance_since_unix_ms: BTreeMap<NodeId, u64>,
+    /// The zones in the gateways' configurations. Needs feature level 7.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gateway_zones: BTreeMap<String, String>,
 }
 
 impl HealingView {

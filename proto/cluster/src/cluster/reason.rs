@@ -32,6 +32,7 @@ words! {
         MemberLeaving = "member-leaving",
         MemberRemoved = "member-removed",
         Maintenance = "maintenance",
+        MaintenanceOverdue = "maintenance-overdue",
         RebuildsHeld = "rebuilds-held",
         NoGateway = "no-gateway",
         GatewaySilent = "gateway-silent",

@@ -21,6 +21,16 @@ impl TryFrom<pb::HealingView> for HealingView {
             zones: pb.zones.into_iter().map(zone).collect::<Checked<_>>()?,
             maintenance: pb.maintenance.into_iter().map(NodeId).collect(),
             jobs: all(pb.jobs)?,
+            maintenance_since_unix_ms: pb
+                .maintenance_since_unix_ms
+                .into_iter()
+                .map(|(node, since)| (NodeId(node), since))
+                .collect(),
+            gateway_zones: pb
+                .gateway_zones
+                .into_iter()
+                .map(|(gateway, zone)| check_name("zone", &zone).map(|()| (gateway, zone)))
+                .collect::<Checked<_>>()?,
         })
     }
 }
@@ -48,6 +58,12 @@ impl From<HealingView> for pb::HealingView {
                 .collect(),
             maintenance: view.maintenance.into_iter().map(|node| node.0).collect(),
             jobs: into_all(view.jobs),
+            maintenance_since_unix_ms: view
+                .maintenance_since_unix_ms
+                .into_iter()
+                .map(|(node, since)| (node.0, since))
+                .collect(),
+            gateway_zones: view.gateway_zones.into_iter().collect(),
         }
     }
 }

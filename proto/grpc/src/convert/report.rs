@@ -84,6 +84,7 @@ impl From<HostReport> for pb::HostReport {
             sent_unix_ms: h.sent_unix_ms,
             reasons: into_all(h.reasons),
             shutdown: None,
+            zone: String::new(),
         }
     }
 }

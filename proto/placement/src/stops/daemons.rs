@@ -66,12 +66,12 @@ impl Daemons {
 }
 
 /// The daemons of each zone. A member's host without a zone counts as a zone of its own. The map is
-/// empty if no member has a zone.
+/// empty if no daemon has a zone.
 pub fn zones(status: &ClusterStatus) -> BTreeMap<&str, Daemons> {
     let view = &status.view;
     let named = view.membership.zones_of(&view.members, &view.healing.zones);
     let mut zones = BTreeMap::<&str, Daemons>::new();
-    if named.is_empty() {
+    if named.is_empty() && view.healing.gateway_zones.is_empty() {
         return zones;
     }
     for member in &view.members {
@@ -86,13 +86,13 @@ pub fn zones(status: &ClusterStatus) -> BTreeMap<&str, Daemons> {
     zones
 }
 
-/// The zone of each gateway that has one: the zone of a member on its host. The map is empty if no
-/// member has a zone.
+/// The zone of each gateway that has one: the zone in its configuration, or else that of a member on
+/// its host. The map is empty if no daemon has a zone.
 pub fn gateway_zones(status: &ClusterStatus) -> BTreeMap<&str, &str> {
     let view = &status.view;
     let named = view.membership.zones_of(&view.members, &view.healing.zones);
     let mut zones = BTreeMap::new();
-    if named.is_empty() {
+    if named.is_empty() && view.healing.gateway_zones.is_empty() {
         return zones;
     }
     for gateway in &view.gateways {
@@ -100,7 +100,9 @@ pub fn gateway_zones(status: &ClusterStatus) -> BTreeMap<&str, &str> {
             .host()
             .filter(|it| !is_development_address(view, it));
         let beside = view.members.iter().find(|it| Some(address(it)) == host);
-        if let Some(member) = beside {
+        if let Some(zone) = view.healing.gateway_zones.get(&gateway.name) {
+            zones.insert(gateway.name.as_str(), zone.as_str());
+        } else if let Some(member) = beside {
             let zone = named.get(&member.id).copied();
             zones.insert(gateway.name.as_str(), zone.unwrap_or(view.host_of(member)));
         }

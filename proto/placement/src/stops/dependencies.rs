@@ -10,6 +10,7 @@ use proto_cluster::cluster::{
 use super::failover::{is_gateway_up, ready_partner, silent};
 use super::{Daemons, Loss, Obstacle};
 use crate::observed::ObservedCluster;
+use crate::verdict::{HandOverRisk, hand_over_risk};
 
 /// Marks a volume of the CSI driver, whose workers follow a share to its next owner.
 const CSI_NAME_LABEL: &str = "csi/name";
@@ -36,6 +37,8 @@ pub struct VolumeNeeds {
     pub has_floating_address: bool,
     /// Whether the volume's hosts find a new owner.
     pub hosts_follow: bool,
+    /// The partner's links are so bad that a swap would leave the volume worse off.
+    pub is_swap_harmful: bool,
     pub min_in_sync: usize,
     pub mirrors: Vec<MirrorNodes>,
     /// `None` if no gateway offers the volume to hosts.
@@ -134,12 +137,7 @@ impl Dependencies {
         let hand_over = |volume: &VolumeNeeds| {
             let owner = volume.owner.as_ref().filter(|it| it.stops_with(stopping))?;
             let partner = volume.successor(stopping).filter(|_| !owner.is_locked())?;
-            let keeps_replicas = volume.mirrors.iter().all(|mirror| {
-                let reached = mirror.in_sync.iter();
-                reached.filter(|it| !partner.unreached.contains(it)).count() >= volume.min_in_sync
-                    || partner.unreached.is_subset(&owner.unreached)
-            });
-            keeps_replicas.then(|| HandOver {
+            (!volume.is_swap_harmful).then(|| HandOver {
                 volume: volume.id,
                 name: volume.name.clone(),
                 owner: owner.gateway.clone(),
@@ -224,9 +222,17 @@ impl VolumeNeeds {
             };
             path(name, obstacle)
         });
+        let risk = volume
+            .partner()
+            .and_then(|name| hand_over_risk(&status.view, &status.network, volume, name));
         let partner = volume.partner().filter(|_| is_offered).map(|name| {
             let obstacle = if volume.snapshots.restore.is_some() {
                 Some(Obstacle::LiveRestore)
+            } else if let Some(risk @ HandOverRisk::Unreachable { .. }) = &risk {
+                Some(Obstacle::Unready(Reason::new(
+                    ReasonCode::LinkBroken,
+                    risk.to_string(),
+                )))
             } else {
                 ready_partner(status, volume).err().map(Obstacle::Unready)
             };
@@ -241,6 +247,7 @@ impl VolumeNeeds {
             hosts_follow: volume.share().is_none()
                 || has_floating_address
                 || volume.options.labels.contains_key(CSI_NAME_LABEL),
+            is_swap_harmful: risk.is_some(),
             min_in_sync: volume.min_in_sync as usize,
             mirrors: volume.mirrors.iter().map(nodes).collect(),
             owner,

@@ -37,7 +37,10 @@ pub(crate) fn servers(count: u64) -> ClusterStatus {
             portal: format!("10.0.0.{n}:3260"),
             nvme_portal: None,
         });
-        status.network.reporting.push(Principal::Node(id));
+        status
+            .network
+            .reporting
+            .extend([Principal::Node(id), Principal::Gateway(name.clone())]);
         status.gateways.push(GatewayStatus {
             name,
             ..gateway_status.clone()
@@ -81,6 +84,12 @@ fn can_stop(port: Port, broken: &[(u64, u64)]) -> [bool; 3] {
     let mut status = servers(3);
     for (from, to) in broken {
         cut(&mut status, Principal::Node(NodeId(*from)), *to, port);
+        cut(
+            &mut status,
+            Principal::Gateway(format!("gateway-{from}")),
+            *to,
+            port,
+        );
     }
     [1, 2, 3].map(|id| what_stops(&status, &Daemons::member(NodeId(id))).is_empty())
 }
@@ -289,4 +298,24 @@ fn each_host_needs_a_session_at_the_gateway_that_stays() {
     assert!(with_logins(&status, 1, &[1], &[2]).starts_with("gateway-2 does not list"));
     status.view.volumes[0].options.failover.floating_ip = "10.0.0.60/24".parse().ok();
     assert_eq!(with_logins(&status, 1, &[1], &[]), "");
+}
+
+/// No other host can connect to the gateway of this host.
+pub(crate) fn firewall(status: &mut ClusterStatus, host: u64) {
+    for other in status.view.members.iter().filter(|it| it.id.0 != host) {
+        status.network.broken.push(BrokenLink {
+            from: other.into(),
+            to: Principal::Gateway(format!("gateway-{host}")),
+            port: Port::Control,
+            fault: LinkFault::Timeout,
+        });
+    }
+}
+
+#[test]
+fn a_partner_behind_a_firewall_is_no_path() {
+    let mut status = paired(3);
+    firewall(&mut status, 2);
+    assert!(said(&status, &[1]).contains("no other host can connect"));
+    assert!(successors(&status, &[1]).is_empty());
 }

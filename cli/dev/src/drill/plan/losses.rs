@@ -21,6 +21,7 @@ pub(super) fn of(facts: &Facts, affected: &[&Daemon]) -> Vec<Loss> {
         is_share: false,
         has_floating_address: false,
         hosts_follow: true,
+        is_swap_harmful: false,
         min_in_sync: volume.min_in_sync,
         mirrors: volume.mirrors.iter().map(nodes).collect(),
         owner: volume.gateway.as_deref().map(GatewayPath::sound),

@@ -36,14 +36,21 @@ impl ControlClient {
     pub async fn report_own_host(
         self,
         gateway: String,
+        zone: Option<String>,
         faults: Box<dyn Fn() -> Vec<Reason> + Send + Sync>,
     ) {
-        loop {
+        // The choice of a volume's gateways should know the zone from the start.
+        if zone.is_none() {
             tokio::time::sleep(host_check::INTERVAL).await;
+        }
+        loop {
             let mut report =
                 host_check::report(Principal::Gateway(gateway.clone()), None, self.tls()).await;
             report.reasons.extend(faults());
-            let message = pb::HostReport::from(report);
+            let message = pb::HostReport {
+                zone: zone.clone().unwrap_or_default(),
+                ..report.into()
+            };
             let sent = self.ask(host_check::INTERVAL, |channel| {
                 let message = message.clone();
                 async move {
@@ -56,6 +63,7 @@ impl ControlClient {
             if let Err(error) = sent.await {
                 tracing::debug!(%error, "host not reported");
             }
+            tokio::time::sleep(host_check::INTERVAL).await;
         }
     }
 }

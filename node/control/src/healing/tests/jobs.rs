@@ -252,3 +252,25 @@ fn mirrors_spread_over_zones_when_created_and_when_rebalanced() {
     rig.run(60);
     assert!(rig.mirrors().iter().all(spans) && rig.view().healing.jobs.is_empty());
 }
+
+#[test]
+fn a_maintenance_is_dated_once_from_level_7() {
+    let mut rig = Rig::new(3);
+    let node = NodeId(1);
+    let date_at = |rig: &mut Rig, now_ms| {
+        rig.now_ms = now_ms;
+        let mut commands = Vec::new();
+        crate::healing::date_maintenance(&rig.cluster(&rig.view()), &mut commands);
+        for command in commands {
+            rig.heal(command);
+        }
+        rig.view().healing.maintenance_since_unix_ms.remove(&node)
+    };
+    rig.heal(HealingCommand::SetMaintenance { node, on: true });
+    assert_eq!(date_at(&mut rig, 1_000), None);
+    rig.ok(Command::RaiseFeatureLevel {
+        level: FeatureLevel::MAINTENANCE_DATES,
+    });
+    assert_eq!(date_at(&mut rig, 2_000), Some(2_000));
+    assert_eq!(date_at(&mut rig, 3_000), Some(2_000));
+}

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use node_metadata::state::healing::HealingCommand;
+use proto_cluster::level::FeatureLevel;
 use proto_grpc::pb::hosts_client::HostsClient;
 use proto_grpc::pb::hosts_server::Hosts;
 use proto_tls::host_check;
@@ -66,6 +68,18 @@ impl HostTable {
             },
         );
     }
+}
+
+/// The command that records the zone in a gateway's report, if raft has another.
+fn zone_change(view: &ClusterView, daemon: &Principal, zone: Option<String>) -> Option<Command> {
+    let Principal::Gateway(gateway) = daemon else {
+        return None;
+    };
+    let is_new = view.healing.gateway_zones.get(gateway) != zone.as_ref();
+    (is_new && view.feature_level >= FeatureLevel::GATEWAY_ZONES).then(|| {
+        let gateway = gateway.clone();
+        Command::Healing(HealingCommand::SetGatewayZone { gateway, zone })
+    })
 }
 
 pub(super) fn is_listed(view: &ClusterView, daemon: &Principal) -> bool {
@@ -154,6 +168,7 @@ impl Hosts for Services {
         let sender = caller(&rpc);
         let mut message = rpc.into_inner();
         let shutdown_request = message.shutdown.take();
+        let zone = Some(std::mem::take(&mut message.zone)).filter(|zone| !zone.is_empty());
         let report = HostReport::try_from(message).map_err(bad)?;
         if sender
             .principal()
@@ -177,7 +192,12 @@ impl Hosts for Services {
         }
         // This bounds the table. A gateway may report before it has registered.
         if is_listed(&shown.view, &report.daemon) {
+            let zone_change = zone_change(&shown.view, &report.daemon, zone);
             self.hosts.record(report);
+            if let Some(command) = zone_change {
+                // The next report repeats a change that fails.
+                let _ = tokio::time::timeout(TIMEOUT, self.handle()?.carry_out(command)).await;
+            }
         }
         Ok(Response::new(pb::Done {
             revision: shown.view.revision,
