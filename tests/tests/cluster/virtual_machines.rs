@@ -1,8 +1,6 @@
 //! Hypervisors' images, libvirt's XML and hyperconverged hosts. `tests/vm/libvirt` runs a real
 //! guest.
 
-mod shutdown;
-
 use crate::encryption::shell;
 use crate::hosts::{Hosts, tokens};
 use crate::manual::marked_blocks;

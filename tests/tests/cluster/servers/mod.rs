@@ -3,6 +3,7 @@
 
 mod layouts;
 mod members;
+mod shutdown;
 
 use serde_json::Value;
 

@@ -1,12 +1,7 @@
 //! Servers that shut down keep serving the hosts that still need them.
 
-use serde_json::Value;
+use super::*;
 
-use crate::hosts::{Hosts, tokens};
-use crate::support::*;
-
-const NODE: &str = "md99-node";
-const GATEWAY: &str = "md99-gateway";
 const SERVERS: [&str; 3] = ["server1", "server2", "server3"];
 /// What `md99-shutdown-notice.service` creates.
 const NOTICE: &str = "/run/md99-shutting-down";
@@ -42,64 +37,28 @@ fn url(server: u8) -> String {
     format!("iscsi://10.0.0.{server}/{}/0", client::iscsi::iqn("web"))
 }
 
-struct Site {
-    hosts: Hosts,
-}
-
 impl Site {
     /// Three servers with the volume `web` on these gateways, and a guest that is logged in to the
     /// first of them.
     fn with_guest(host: &str, gateways: &[u8]) -> Option<Self> {
-        if !have("qemu-io") {
-            return None;
-        }
-        let site = Self {
-            hosts: Hosts::boot(3)?,
-        };
-        let options = "--pool /run/pool --gateway";
-        let token = &tokens(&site.ok("server1", &format!("cluster init {options}")))[0];
-        for server in &SERVERS[1..] {
-            site.ok(server, &format!("cluster join {token} {options}"));
-        }
-        site.wait_redundant("server1");
+        let site = Site::boot(3)?;
+        site.found(&SERVERS[1..], "");
+        site.wait_healthy("server1");
         let mut create = "cluster create-volume web --size 4M".to_owned();
         for number in gateways {
             create += &format!(" --gateway server{number}-gw");
         }
         site.ok("server1", &create);
         site.ok("server1", "cluster allow-initiator web '*'");
-        site.wait_redundant("server1");
+        site.wait_healthy("server1");
         site.spawn(host, GUEST, &url(gateways[0]));
         site.wait("server1", "cluster list-sessions web | grep linux-kvm");
         Some(site)
     }
 
-    /// The daemons that the script starts get the variable that their units set.
-    fn ok(&self, host: &str, script: &str) -> String {
-        let script = format!("export MD99_SHUTDOWN_FILE={NOTICE}\n{script}");
-        self.hosts.ok(host, &script)
-    }
-
-    /// Repeats a script until it succeeds.
-    fn wait(&self, host: &str, script: &str) {
-        wait_until(&format!("{host}: {script}"), || {
-            let output = self.hosts.run(host, script);
-            if output.status.success() {
-                Ok(())
-            } else {
-                Err(stdout(&output) + &stderr(&output))
-            }
-        });
-    }
-
-    fn wait_redundant(&self, host: &str) {
-        let script = "cluster status >/run/status; cat /run/status
-            grep -q HEALTHY /run/status && grep -q 'survives 1 host failure' /run/status";
-        self.wait(host, script);
-    }
-
-    fn start(&self, host: &str, unit: &str) {
-        self.ok(host, &format!("systemctl enable --now {unit}.service"));
+    fn wait_healthy(&self, host: &str) {
+        self.wait_redundant(host);
+        self.wait(host, "cluster status | grep HEALTHY");
     }
 
     fn spawn(&self, host: &str, script: &str, argument: &str) {
@@ -201,7 +160,7 @@ fn the_first_server_hands_over_and_leaves_and_the_second_waits_for_the_third() {
     };
     site.finish_guest("client");
     site.ok("server1", "cluster export-volume web --gateway server1-gw");
-    site.wait_redundant("server1");
+    site.wait_healthy("server1");
     site.shut_down("server1");
     site.wait_off("server1");
     site.wait_log("server1", GATEWAY, "handing the volume over");
@@ -231,7 +190,7 @@ fn a_client_that_stays_logged_in_delays_no_restart_and_a_shutdown_only_to_the_li
     site.has_not_logged("server1", WAITS);
     site.start("server1", NODE);
     site.start("server1", GATEWAY);
-    site.wait_redundant("server2");
+    site.wait_healthy("server2");
     site.spawn("server2", GUEST, &url(1));
     site.wait("server2", "cluster list-sessions web | grep 10.0.0.2:");
 
