@@ -36,7 +36,7 @@ use proto_cluster::cluster::{
     ClusterView, LinkOptions, OpenedSession, QosOptions, Redefinition, Refusal, WritePath,
 };
 use proto_cluster::level::FeatureLevel;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use self::lease::Lease;
 use self::scrub::Scrubber;
@@ -286,6 +286,9 @@ enum Proposal {
     Redefinition(Redefinition),
 }
 
+/// Withdraws a proposal that is still undecided. It carries the members of the committed set.
+type Withdrawal = oneshot::Sender<Vec<ReplicaId>>;
+
 /// Like [`propose_set`], for either kind of proposal.
 fn propose(
     control: &ControlClient,
@@ -295,7 +298,7 @@ fn propose(
     members: Vec<ReplicaId>,
     proposal: Proposal,
     commands: &mpsc::UnboundedSender<VolumeCommand>,
-) {
+) -> Withdrawal {
     let control = control.clone();
     let commands = commands.clone();
     let volume = opened.volume.id;
@@ -303,26 +306,44 @@ fn propose(
     let epoch = opened.epoch;
     let owner = opened.volume.session.owner().unwrap_or_default().to_owned();
     let replicas = opened.volume.mirrors[mirror].replicas.len();
+    let (withdrawal, withdrawn) = oneshot::channel::<Vec<ReplicaId>>();
     tokio::spawn(async move {
-        if decide::suspects_itself(members.len(), replicas) {
+        let decide = |members, proposal| {
+            decide_set(
+                &control, volume, definition, epoch, expected, members, proposal, &commands,
+            )
+        };
+        let proposed = async {
             // An empty renewal changes nothing, and only a leader with a quorum answers it.
-            while control
-                .renew_leases(&owner, Vec::new(), CONTACT_TIMEOUT)
-                .await
-                .is_err()
+            while decide::suspects_itself(members.len(), replicas)
+                && control
+                    .renew_leases(&owner, Vec::new(), CONTACT_TIMEOUT)
+                    .await
+                    .is_err()
             {
                 if commands.is_closed() {
-                    return;
+                    return SetDecision::Superseded;
                 }
                 tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
             }
-        }
-        let decision = decide_set(
-            &control, volume, definition, epoch, expected, members, proposal, &commands,
-        )
-        .await;
+            decide(members, proposal).await
+        };
+        let outcome = tokio::select! {
+            decision = proposed => Ok(decision),
+            Ok(kept) = withdrawn => Err(kept),
+        };
+        let decision = match outcome {
+            Ok(decision) => decision,
+            Err(kept) => {
+                let proposal = Proposal::Set {
+                    awaited: Vec::new(),
+                };
+                decide::withdrawn(decide(kept.clone(), proposal).await, kept)
+            }
+        };
         let _ = commands.send(VolumeCommand::SetDecided { mirror, decision });
     });
+    withdrawal
 }
 
 /// Proposes an in-sync set, and repeats the same request for as long as its result is in doubt

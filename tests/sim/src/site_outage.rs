@@ -49,6 +49,8 @@ pub struct SiteOutage {
     /// The nodes that stay off until the volume has been served and read without them.
     pub absent: Vec<usize>,
     pub owner: Owner,
+    /// Each node stops this many microseconds after the one before it.
+    pub stop_gap: u64,
     /// Each node boots at most this many microseconds after the one before it.
     pub boot_gap: u64,
     /// The power fails again this many microseconds after the last boot, once for each entry.
@@ -62,6 +64,7 @@ impl SiteOutage {
             stops: vec![stop],
             absent: absent.to_vec(),
             owner: Owner::Restarts,
+            stop_gap: 0,
             boot_gap: SECOND,
             further_cuts: Vec::new(),
         }
@@ -85,6 +88,7 @@ impl SiteOutage {
             stops: (0..ways).map(|_| rng.pick(&WAYS)).collect(),
             absent: (first..first + absent).map(|it| it % nodes).collect(),
             owner: rng.pick(&[Owner::Survives, Owner::Restarts, Owner::StaysOff]),
+            stop_gap: 0,
             boot_gap: rng.pick(&[SECOND, SECOND, 15 * SECOND]),
             further_cuts: (0..cuts).map(|_| rng.below(12 * SECOND)).collect(),
         }
@@ -220,6 +224,9 @@ impl World {
             self.kill_gateway(owner);
         }
         for node in 0..self.nodes.len() {
+            if node > 0 && outage.stop_gap > 0 {
+                self.run_for(outage.stop_gap);
+            }
             self.stop_node(node, outage.first_stop(node));
         }
         match outage.owner {

@@ -1036,6 +1036,7 @@ impl Mirror {
     /// 5. The mirror replays its buffer if the plan says so (R9), and then serves.
     fn take_over(&mut self, step: &mut Step, mut plan: Plan) {
         self.recovery.finish();
+        self.set.on_take_over();
         plan.regions.hold_reads |= self.set.has_awaited();
         self.dirty.observe_clear(plan.last_clear);
         self.dirty
@@ -1188,7 +1189,7 @@ impl Mirror {
         self.replicas.reset(step);
         self.locks = Locks::default();
         self.flusher.reset();
-        self.set.reset();
+        self.set.reset(step, &self.replicas);
         self.recovery.finish();
         self.reconciler.reset();
         self.dirty.reset(self.flusher.next());

@@ -47,7 +47,11 @@ pub enum Decided {
 #[derive(Debug)]
 pub struct InSyncSet {
     version: SetVersion,
+    /// The newest version that a replica may have stored.
+    stored_version: SetVersion,
     members: Mask,
+    /// The members whose eviction was withdrawn, until the take-over that follows.
+    reprieved: Mask,
     /// Raft lists replicas as awaited. Only a gateway of release 0.6.0 or older does that, and a
     /// later one of them could take those as repair sources. Any change of the set clears them.
     has_awaited: bool,
@@ -60,7 +64,9 @@ impl InSyncSet {
         let members = replicas.mask_of(&cfg.members);
         Self {
             version: cfg.version,
+            stored_version: cfg.version,
             members,
+            reprieved: Mask::EMPTY,
             has_awaited: !cfg.awaited.is_empty(),
             min_in_sync: cfg.min_in_sync,
             change: None,
@@ -73,6 +79,14 @@ impl InSyncSet {
 
     pub fn members(&self) -> Mask {
         self.members
+    }
+
+    pub fn stored_version(&self) -> SetVersion {
+        self.stored_version
+    }
+
+    pub fn reprieved(&self) -> Mask {
+        self.reprieved
     }
 
     pub fn has_awaited(&self) -> bool {
@@ -156,6 +170,16 @@ impl InSyncSet {
         matches!(self.change, Some(Change::Proposed { .. }))
     }
 
+    /// The members that a proposed eviction removes.
+    fn leaving(&self) -> Mask {
+        match self.change {
+            Some(Change::Proposed { members }) if members.within(self.members) => {
+                self.members - members
+            }
+            _ => Mask::EMPTY,
+        }
+    }
+
     /// Whether a member has yet to store the committed set.
     pub fn is_storing(&self) -> bool {
         matches!(self.change, Some(Change::Storing { pending }) if !pending.is_empty())
@@ -171,7 +195,9 @@ impl InSyncSet {
         flusher: &mut Flusher,
     ) -> bool {
         match self.change {
-            Some(Change::Proposed { .. }) => return true,
+            Some(Change::Proposed { .. }) => {
+                return self.leaving().is_empty() || !self.live_members(replicas).is_empty();
+            }
             Some(Change::Storing { pending }) if pending.is_empty() => {
                 self.change = None;
                 step.request_recheck();
@@ -306,6 +332,7 @@ impl InSyncSet {
     pub fn store(&mut self, step: &mut Step, replicas: &mut Replicas, last_clear: CleanNo) {
         let pending = self.live_members(replicas);
         self.change = Some(Change::Storing { pending });
+        self.stored_version = self.version;
         let version = if mutant::is(Mutant::StoreSetEarly) {
             self.version.next()
         } else {
@@ -340,9 +367,22 @@ impl InSyncSet {
 
     /// Every attach has ended. Only a change that is in doubt survives, because raft may still
     /// commit it.
-    pub fn reset(&mut self) {
+    ///
+    /// An eviction is withdrawn. Its survivors are lost too, and no write has been acknowledged
+    /// without the others, so the mirror must not depend on the survivors' return (R2).
+    pub fn reset(&mut self, step: &mut Step, replicas: &Replicas) {
         if !self.is_in_doubt() {
             self.change = None;
+        } else if !self.leaving().is_empty() {
+            self.reprieved = self.leaving();
+            step.emit(Output::WithdrawSet {
+                version: self.version,
+                members: replicas.ids_of(self.members),
+            });
         }
+    }
+
+    pub fn on_take_over(&mut self) {
+        self.reprieved = Mask::EMPTY;
     }
 }

@@ -334,6 +334,14 @@ pub enum Output {
         members: Vec<ReplicaId>,
         awaited: Vec<ReplicaId>,
     },
+    /// Stop repeating the open [`Output::ProposeSet`], unless it has been answered. Propose these
+    /// `members`, which set `version` has already, in its place. Whichever of the two raft commits,
+    /// answer once, with [`SetDecision::Refused`] and the committed set.
+    #[doc(hidden)]
+    WithdrawSet {
+        version: SetVersion,
+        members: Vec<ReplicaId>,
+    },
     /// Ask raft to take this step, if set `version` of these `members` is still current. Retry as
     /// for a set (R2).
     ProposeRedefinition {

@@ -179,6 +179,12 @@ pub enum VolumeEvent {
     /// Blocks within these bytes could not be verified, and were given new checksums.
     #[doc(hidden)]
     ChecksumsRecomputed(UnverifiedBytes),
+    /// See [`crate::mirror::Output::WithdrawSet`].
+    #[doc(hidden)]
+    WithdrawSet {
+        mirror: usize,
+        members: Vec<ReplicaId>,
+    },
 }
 
 enum Waiter {
@@ -656,6 +662,13 @@ impl Volume {
                         members,
                         awaited,
                     });
+                }
+                SessionOutput::WithdrawSet {
+                    mirror, members, ..
+                } => {
+                    _ = self
+                        .events
+                        .send(VolumeEvent::WithdrawSet { mirror, members })
                 }
                 SessionOutput::ProposeRedefinition {
                     mirror,

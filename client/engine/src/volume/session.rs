@@ -619,6 +619,13 @@ impl VolumeSession {
                         awaited,
                     });
                 }
+                Output::WithdrawSet { version, members } => {
+                    out.push(SessionOutput::WithdrawSet {
+                        mirror,
+                        version,
+                        members,
+                    });
+                }
                 Output::ProposeRedefinition {
                     version,
                     members,

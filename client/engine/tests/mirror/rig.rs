@@ -46,6 +46,8 @@ pub struct Frame {
 pub struct Proposal {
     pub version: SetVersion,
     pub members: Vec<ReplicaId>,
+    /// It has replaced a withdrawn proposal.
+    withdraws: bool,
 }
 
 /// The expected contents of blocks; `None` if unknown.
@@ -564,7 +566,16 @@ impl Rig {
             self.raft.version = self.raft.version.next();
             self.raft.members = proposal.members;
             self.raft.awaited.clear();
-            self.step(Input::SetDecided(SetDecision::Committed(self.raft.version)));
+            let version = self.raft.version;
+            self.step(Input::SetDecided(if proposal.withdraws {
+                SetDecision::Refused {
+                    version,
+                    members: self.raft.members.clone(),
+                    awaited: Vec::new(),
+                }
+            } else {
+                SetDecision::Committed(version)
+            }));
         }
     }
 
@@ -737,7 +748,20 @@ impl Rig {
                     "a second proposal before the first was decided"
                 );
                 assert_eq!(awaited, [], "R8: raft is asked to await a replica");
-                self.proposals.push_back(Proposal { version, members });
+                self.proposals.push_back(Proposal {
+                    version,
+                    members,
+                    withdraws: false,
+                });
+            }
+            Output::WithdrawSet { version, members } => {
+                if let Some(open) = self.proposals.front_mut() {
+                    *open = Proposal {
+                        version,
+                        members,
+                        withdraws: true,
+                    };
+                }
             }
             Output::ProposeRedefinition { .. } | Output::SlotChanged { .. } => {
                 panic!("no change was planned")

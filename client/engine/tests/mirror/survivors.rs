@@ -447,8 +447,11 @@ fn mirror_reopens_when_its_second_survivor_leaves_before_reconciliation() {
         rig.votes = true;
         rig.decide();
         rig.run(60_000);
-        assert_eq!((rig.got(read), rig.members()), (None, vec![0, 1]));
+        // The eviction of the absent replica is withdrawn, if it was in doubt.
+        let members = if is_committed { 2 } else { 3 };
+        assert_eq!((rig.got(read), rig.members().len()), (None, members));
         rig.up(1);
+        rig.run(3_000);
         assert_eq!(rig.got(read), Some(2), "committed: {is_committed}");
         rig.must_heal();
     }
@@ -565,4 +568,48 @@ fn member_that_is_back_before_its_eviction_is_committed_only_joins() {
     assert_eq!((rig.got(read), rig.power_ons), (None, 1));
     rig.must_heal();
     assert_eq!((rig.got(read), rig.replicas[2].holds(7)), (Some(1), 1));
+}
+
+/// Replica 0 is evicted. The nodes of 1 and 2 then `stop` in turn, and raft decides nothing until
+/// both are down. Block 7 was acknowledged as 1, and a write to block 300 is still open.
+fn stopped_in_turn(stop: fn(&mut Replica)) -> Rig {
+    let mut rig = Rig::with_stamps(3);
+    rig.write(7, 1);
+    rig.down(0);
+    rig.run(1_000);
+    rig.votes = false;
+    for slot in [1, 2] {
+        stop(&mut rig.replicas[slot]);
+        rig.down(slot);
+        rig.write(300, 2);
+        rig.run(1_000);
+    }
+    rig.run(5_000);
+    assert_eq!((rig.members(), rig.proposals.len()), (vec![1, 2], 1));
+    rig.votes = true;
+    rig.decide();
+    rig
+}
+
+#[test]
+fn eviction_that_was_in_doubt_does_not_tie_the_mirror_to_the_last_node() {
+    let stops = [
+        (Replica::stop_cleanly as fn(&mut Replica), 1_000),
+        (Replica::cut_power, LONE_WAIT_MS + 1_000),
+    ];
+    for (stop, wait_ms) in stops {
+        let mut rig = stopped_in_turn(stop);
+        rig.up(1);
+        assert_eq!(rig.read_within(7, wait_ms), Some(1), "{wait_ms}");
+        assert_eq!(rig.read_within(300, 1_000), Some(2));
+        assert_eq!((rig.members(), rig.power_ons), (vec![1], 0));
+    }
+}
+
+#[test]
+fn last_node_does_not_wait_for_the_one_whose_eviction_was_withdrawn() {
+    let mut rig = stopped_in_turn(Replica::kill);
+    rig.up(2);
+    assert_eq!(rig.read_within(7, 1_000), Some(1));
+    assert_eq!((rig.members(), rig.power_ons), (vec![2], 0));
 }

@@ -9,4 +9,5 @@ pub use client_session::session::decide::{
 #[doc(hidden)]
 pub use client_session::session::decide::{
     catalogue_version, ends_report, is_ended, origin_sources, report_answer, suspects_itself,
+    withdrawn,
 };

@@ -314,6 +314,20 @@ pub fn decided_before(
     )
 }
 
+/// The answer to a withdrawn proposal, from the `decision` about the proposal that replaced it and
+/// keeps the `members`.
+#[doc(hidden)]
+pub fn withdrawn(decision: SetDecision, members: Vec<ReplicaId>) -> SetDecision {
+    match decision {
+        SetDecision::Committed(version) => SetDecision::Refused {
+            version,
+            members,
+            awaited: Vec::new(),
+        },
+        decision => decision,
+    }
+}
+
 fn refused(set: &InSyncSet) -> SetDecision {
     SetDecision::Refused {
         version: set.version,

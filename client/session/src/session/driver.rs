@@ -2,6 +2,7 @@
 //! to the volume and the volume's proposals to the cluster, and applies the decisions of the
 //! [`SessionSupervisor`].
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use tokio::sync::mpsc;
 use super::lease::Lease;
 use super::snapshots::{self, SnapshotFollower};
 use super::unverified::Recorder;
-use super::{MetadataFollower, Proposal, propose, volume_config};
+use super::{MetadataFollower, Proposal, Withdrawal, propose, volume_config};
 
 /// The source of a session's requests: a gateway's hosts, or the handles of a library client.
 #[expect(
@@ -56,6 +57,8 @@ pub struct SessionDriver<'a> {
     first_catalogue: u64,
     /// Starts with the first recomputed checksum.
     recorder: Option<Recorder>,
+    /// For each mirror's latest proposal.
+    withdrawals: BTreeMap<usize, Withdrawal>,
     /// The caller has it renewed.
     pub lease: Lease,
     /// The owner's zone, if the caller knows it.
@@ -98,6 +101,7 @@ impl<'a> SessionDriver<'a> {
                 events,
                 first_catalogue,
                 recorder: None,
+                withdrawals: BTreeMap::new(),
                 lease,
                 zone: None,
             },
@@ -181,6 +185,11 @@ impl<'a> SessionDriver<'a> {
                 members,
                 step,
             } => (mirror, version, members, Proposal::Redefinition(step)),
+            VolumeEvent::WithdrawSet { mirror, members } => {
+                // A proposal that has been decided no longer listens.
+                let _ = self.withdrawals.remove(&mirror)?.send(members);
+                return None;
+            }
             VolumeEvent::Report(report) => {
                 tokio::spawn(snapshots::deliver(
                     self.control.clone(),
@@ -199,7 +208,7 @@ impl<'a> SessionDriver<'a> {
             }
             VolumeEvent::Stopped(_) | VolumeEvent::Closed { .. } => return ending(&event),
         };
-        propose(
+        let withdrawal = propose(
             self.control,
             self.opened,
             mirror,
@@ -208,6 +217,7 @@ impl<'a> SessionDriver<'a> {
             proposal,
             &self.lease.commands,
         );
+        self.withdrawals.insert(mirror, withdrawal);
         None
     }
 
@@ -247,6 +257,7 @@ fn ending(event: &VolumeEvent) -> Option<SupervisorInput> {
         VolumeEvent::Closed { clean } => Some(SupervisorInput::Closed { clean: *clean }),
         VolumeEvent::ProposeSet { .. }
         | VolumeEvent::ProposeRedefinition { .. }
+        | VolumeEvent::WithdrawSet { .. }
         | VolumeEvent::Report(_)
         | VolumeEvent::Fetch(_)
         | VolumeEvent::ChecksumsRecomputed(_) => None,

@@ -38,6 +38,8 @@ pub enum Purpose {
         mirror: usize,
         expected: SetVersion,
         members: Vec<ReplicaId>,
+        /// It replaces a proposal that the mirror has withdrawn.
+        withdraws: bool,
     },
     /// Hears from the leader before this proposal is sent.
     Contact(Box<(Purpose, Request)>),
@@ -48,6 +50,7 @@ pub enum Purpose {
         mirror: usize,
         expected: SetVersion,
         members: Vec<ReplicaId>,
+        withdraws: bool,
     },
     Close {
         volume: VolumeId,
@@ -70,6 +73,28 @@ pub enum Purpose {
         epoch: Epoch,
         report: Report,
     },
+}
+
+impl Purpose {
+    /// The volume, epoch and mirror of a proposal, at any of its steps.
+    fn proposer(&self) -> Option<(VolumeId, Epoch, usize)> {
+        match *self {
+            Self::Propose {
+                volume,
+                epoch,
+                mirror,
+                ..
+            }
+            | Self::Decided {
+                volume,
+                epoch,
+                mirror,
+                ..
+            } => Some((volume, epoch, mirror)),
+            Self::Contact(ref next) => next.0.proposer(),
+            _ => None,
+        }
+    }
 }
 
 /// A request that has no final reply yet.
@@ -121,6 +146,21 @@ impl ControlPlane {
     /// The sender stops waiting. An attempt that has arrived may still take effect.
     pub(crate) fn cancel_rpc(&mut self, id: u64) {
         self.rpcs.open.remove(&id);
+    }
+
+    /// Cancels a mirror's open proposal. Returns whether it had one.
+    pub(crate) fn cancel_proposal(
+        &mut self,
+        volume: VolumeId,
+        epoch: Epoch,
+        mirror: usize,
+    ) -> bool {
+        let before = self.rpcs.open.len();
+        let proposer = Some((volume, epoch, mirror));
+        self.rpcs
+            .open
+            .retain(|_, rpc| rpc.purpose.proposer() != proposer);
+        self.rpcs.open.len() < before
     }
 
     /// Returns the number under which the view arrives.

@@ -753,7 +753,19 @@ impl World {
                 let epoch = session.epoch;
                 self.env
                     .log(|| format!("gateway {gateway}: mirror {mirror} proposes {members:?} after version {version}"));
-                self.propose(gateway, volume, epoch, mirror, version, members);
+                self.propose(gateway, (volume, epoch), mirror, version, members, false);
+            }
+            SessionOutput::WithdrawSet {
+                mirror,
+                version,
+                members,
+            } => {
+                let epoch = session.epoch;
+                self.env
+                    .log(|| format!("gateway {gateway}: mirror {mirror} withdraws its proposal"));
+                if self.control.cancel_proposal(volume, epoch, mirror) {
+                    self.propose(gateway, (volume, epoch), mirror, version, members, true);
+                }
             }
             SessionOutput::ProposeRedefinition {
                 mirror,
@@ -778,6 +790,7 @@ impl World {
                     mirror,
                     expected,
                     members,
+                    withdraws: false,
                 };
                 self.call(
                     Party::Gateway(gateway),
@@ -872,11 +885,11 @@ impl World {
     fn propose(
         &mut self,
         gateway: usize,
-        volume: VolumeId,
-        epoch: Epoch,
+        (volume, epoch): (VolumeId, Epoch),
         mirror: usize,
         expected: SetVersion,
         mut members: Vec<ReplicaId>,
+        withdraws: bool,
     ) {
         members.sort_unstable();
         let since = self.gateways[gateway].revision();
@@ -884,8 +897,9 @@ impl World {
         let mirror_id = self.model.mirror_id(volume, mirror);
         self.model
             .note_proposed(&self.replicas, volume, mirror, &members);
-        let suspects_itself =
-            self.setup.reports_links && decide::suspects_itself(members.len(), self.setup.replicas);
+        let suspects_itself = !withdraws
+            && self.setup.reports_links
+            && decide::suspects_itself(members.len(), self.setup.replicas);
         let command = Command::ChangeSet {
             volume,
             mirror: mirror_id,
@@ -900,6 +914,7 @@ impl World {
             mirror,
             expected,
             members,
+            withdraws,
         };
         let proposal = ControlRequest::Lead(request, command);
         if suspects_itself {
@@ -973,6 +988,7 @@ impl World {
                 mirror,
                 expected,
                 members,
+                withdraws,
             } => {
                 let decision = decide::set_decision(match &answer {
                     Ok(ControlReply::Set(set, _)) => Ok(set),
@@ -980,7 +996,10 @@ impl World {
                     Err(refusal) => Err(refusal),
                 });
                 match decision {
-                    Some(decision) => self.set_decided(gateway, volume, epoch, mirror, decision),
+                    Some(decision) => {
+                        let kept = withdraws.then_some(members);
+                        self.set_decided(gateway, (volume, epoch), mirror, decision, kept)
+                    }
                     // Raft has forgotten the reply, so the committed state shows the outcome.
                     None if matches!(answer, Err(Refusal::Forgotten { .. })) => {
                         let purpose = Purpose::Decided {
@@ -989,6 +1008,7 @@ impl World {
                             mirror,
                             expected,
                             members,
+                            withdraws,
                         };
                         self.call(Party::Gateway(gateway), purpose, ControlRequest::Status);
                     }
@@ -1004,6 +1024,7 @@ impl World {
                 mirror,
                 expected,
                 members,
+                withdraws,
             } => {
                 let Ok(ControlReply::Status(status)) = answer else {
                     return;
@@ -1012,7 +1033,8 @@ impl World {
                 let decision =
                     decide::decided_before(&status.view, volume, id, epoch, &members, expected);
                 if let Some(decision) = decision {
-                    self.set_decided(gateway, volume, epoch, mirror, decision);
+                    let kept = withdraws.then_some(members);
+                    self.set_decided(gateway, (volume, epoch), mirror, decision, kept);
                 }
             }
             Purpose::Close { volume } => {
@@ -1034,14 +1056,19 @@ impl World {
         }
     }
 
+    /// `kept`: the decision is about a proposal that keeps these members, in place of a withdrawn one.
     fn set_decided(
         &mut self,
         gateway: usize,
-        volume: VolumeId,
-        epoch: Epoch,
+        (volume, epoch): (VolumeId, Epoch),
         mirror: usize,
         decision: SetDecision,
+        kept: Option<Vec<ReplicaId>>,
     ) {
+        let decision = match kept {
+            Some(members) => decide::withdrawn(decision, members),
+            None => decision,
+        };
         if self.gateways[gateway]
             .session(volume)
             .is_some_and(|s| s.epoch == epoch)

@@ -64,6 +64,24 @@ fn clean_stops_and_kills_under_load_report_no_loss() {
     }
 }
 
+/// The second stop ends the quorum, so the second eviction stays in doubt.
+#[test]
+fn any_two_of_three_servers_that_stopped_in_turn_serve() {
+    let setup = |seed| Setup {
+        witnesses: 0,
+        ..layout_7(seed)
+    };
+    for absent in 0..3 {
+        let outage = SiteOutage {
+            owner: Owner::Survives,
+            stop_gap: 4 * SECOND,
+            ..SiteOutage::of(Stop::Reboot, &[absent])
+        };
+        let total = survive(setup, &outage);
+        assert_eq!((total.power_ons, total.recovers), (0, 0), "{absent}");
+    }
+}
+
 #[test]
 fn older_layouts_report_no_loss_after_a_clean_stop() {
     let total = survive(Setup::quiet, &SiteOutage::of(Stop::Reboot, &[2]));

@@ -49,9 +49,13 @@ pub struct Facts<'a> {
     pub reports: Vec<Option<Report<'a>>>,
     /// The slots that are not vacant.
     pub defined: Mask,
-    /// The committed in-sync set.
+    /// The newest version of the in-sync set that a replica may have stored.
     pub version: SetVersion,
+    /// The committed in-sync set.
     pub members: Mask,
+    /// The members that the session was evicting when it lost the others. They may take part, but
+    /// the others do not wait for them.
+    pub reprieved: Mask,
     pub min_in_sync: usize,
     /// The members that were not reached.
     pub missing: Mask,
@@ -220,7 +224,7 @@ fn wait_ms(facts: &Facts, usable: Mask) -> Option<u64> {
     let is_running_whole = |it: Report| {
         !it.restarted && !it.has_unlisted_loss && (it.info.suspect == 0 || it.info.has_stamps)
     };
-    if facts.missing.is_empty()
+    if facts.missing.within(facts.reprieved)
         || facts.forced
         || any(&is_running_whole)
         || mutant::is(Mutant::GoOnWithRestarted)

@@ -164,8 +164,9 @@ impl Opening {
         Facts {
             reports: replicas.slots().iter().map(report).collect(),
             defined: replicas.all(),
-            version: set.version(),
+            version: set.stored_version(),
             members: set.members(),
+            reprieved: set.reprieved(),
             min_in_sync: cfg.min_in_sync,
             missing,
             member_ready_ms: self

@@ -160,6 +160,13 @@ pub enum SessionOutput {
         members: Vec<ReplicaId>,
         awaited: Vec<ReplicaId>,
     },
+    /// See [`crate::mirror::Output::WithdrawSet`].
+    #[doc(hidden)]
+    WithdrawSet {
+        mirror: usize,
+        version: SetVersion,
+        members: Vec<ReplicaId>,
+    },
     /// Answer it with [`SessionInput::SetDecided`], like a proposed set.
     ProposeRedefinition {
         mirror: usize,

@@ -185,6 +185,7 @@ impl Case {
             reports,
             version: VERSION,
             members,
+            reprieved: Mask::EMPTY,
             min_in_sync: self.min_in_sync,
             member_ready_ms: self.member_ready_ms,
             forced: self.forced,
