@@ -1036,7 +1036,7 @@ impl Mirror {
     /// 5. The mirror replays its buffer if the plan says so (R9), and then serves.
     fn take_over(&mut self, step: &mut Step, mut plan: Plan) {
         self.recovery.finish();
-        self.set.on_take_over();
+        self.set.on_take_over(plan.keep);
         plan.regions.hold_reads |= self.set.has_awaited();
         self.dirty.observe_clear(plan.last_clear);
         self.dirty

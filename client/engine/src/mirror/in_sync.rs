@@ -50,7 +50,7 @@ pub struct InSyncSet {
     /// The newest version that a replica may have stored.
     stored_version: SetVersion,
     members: Mask,
-    /// The members whose eviction was withdrawn, until the take-over that follows.
+    /// The members whose eviction was withdrawn, until a take-over keeps them or they leave.
     reprieved: Mask,
     /// Raft lists replicas as awaited. Only a gateway of release 0.6.0 or older does that, and a
     /// later one of them could take those as repair sources. Any change of the set clears them.
@@ -285,6 +285,8 @@ impl InSyncSet {
         let Some(Change::Proposed { members }) = self.change else {
             return Decided::Ignored;
         };
+        let before = self.members;
+        let is_committed = matches!(decision, SetDecision::Committed(_));
         (self.version, self.members, self.has_awaited) = match decision {
             SetDecision::Superseded => return Decided::Superseded,
             // Raft holds a set that this session did not know of. Adopting it is safe: nothing was
@@ -301,13 +303,16 @@ impl InSyncSet {
                     "set version {version} after {}",
                     self.version
                 );
-                step.log(Event::SetChanged {
-                    version,
-                    members: replicas.ids_of(members),
-                });
                 (version, members, false)
             }
         };
+        if is_committed || self.members != before {
+            step.log(Event::SetChanged {
+                version: self.version,
+                members: replicas.ids_of(self.members),
+            });
+        }
+        self.reprieved = self.reprieved & self.members;
         self.change = None;
         step.request_recheck();
         Decided::Adopted {
@@ -369,12 +374,15 @@ impl InSyncSet {
     /// commit it.
     ///
     /// An eviction is withdrawn. Its survivors are lost too, and no write has been acknowledged
-    /// without the others, so the mirror must not depend on the survivors' return (R2).
+    /// without the others, so the mirror must not depend on the survivors' return (R2). The eviction
+    /// of a rolled-back replica stands, because that one lacks flushed writes.
     pub fn reset(&mut self, step: &mut Step, replicas: &Replicas) {
+        let leaving = self.leaving();
+        let unusable = leaving & replicas.matching(|slot| slot.was_unusable());
         if !self.is_in_doubt() {
             self.change = None;
-        } else if !self.leaving().is_empty() {
-            self.reprieved = self.leaving();
+        } else if !leaving.is_empty() && unusable.is_empty() {
+            self.reprieved = self.reprieved | leaving;
             step.emit(Output::WithdrawSet {
                 version: self.version,
                 members: replicas.ids_of(self.members),
@@ -382,7 +390,7 @@ impl InSyncSet {
         }
     }
 
-    pub fn on_take_over(&mut self) {
-        self.reprieved = Mask::EMPTY;
+    pub fn on_take_over(&mut self, kept: Mask) {
+        self.reprieved = self.reprieved - kept;
     }
 }

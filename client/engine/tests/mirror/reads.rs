@@ -109,7 +109,13 @@ fn read_waits_without_replicas_and_reports_no_bad_block() {
     // Three replies for the whole range, then also one for the first block from the replica where
     // it is bad.
     for answers in [3, 4] {
-        let mut rig = Rig::new(3);
+        let mut rig = Rig::new(4);
+        // An addition is in doubt, so the mirror does not reopen when the members are lost.
+        rig.down(3);
+        rig.votes = false;
+        rig.up(3);
+        rig.run(1_000);
+        assert_eq!(rig.proposals.len(), 1);
         for slot in 0..3 {
             rig.hold(slot, Kind::Read);
         }
@@ -120,12 +126,9 @@ fn read_waits_without_replicas_and_reports_no_bad_block() {
                 .expect("a replica is being read");
             rig.let_one_go(slot, Kind::Read);
         }
-        // A set change is pending, so the mirror does not reopen when the others are lost too.
-        rig.votes = false;
-        rig.down(2);
-        assert_eq!(rig.proposals.len(), 1);
-        rig.down(0);
-        rig.down(1);
+        for slot in [3, 2, 0, 1] {
+            rig.down(slot);
+        }
         let compared = rig.compare(1, false);
         rig.run(1_000);
         assert_eq!(
@@ -135,8 +138,18 @@ fn read_waits_without_replicas_and_reports_no_bad_block() {
         rig.up(2);
         rig.run(1_000);
         assert_eq!(rig.ended.get(&read), None);
-        rig.must_heal();
+        for slot in 0..3 {
+            rig.heal(slot, Kind::Read);
+        }
+        rig.up(0);
+        rig.up(1);
+        rig.votes = true;
+        rig.decide();
+        rig.run(10_000);
         assert_eq!(rig.got(read), Some(1));
+        // The mirror has reopened, and only a scrub finds the bad blocks that no read has met since.
+        rig.compare(0, true);
+        rig.must_heal();
     }
 }
 

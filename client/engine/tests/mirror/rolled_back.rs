@@ -537,3 +537,23 @@ fn replica_that_missed_only_the_last_clear_is_not_treated_as_new() {
         (vec![0, 1, 2], 0)
     );
 }
+
+#[test]
+fn eviction_of_a_stale_replica_is_not_withdrawn() {
+    let mut rig = Rig::with_stamps(2);
+    write_and_clean(&mut rig, 1);
+    let image = rig.replicas[0].clone();
+    write_and_clean(&mut rig, 2);
+    put_back(&mut rig, 0, &image);
+    rig.votes = false;
+    rig.take_over();
+    rig.run(1_000);
+    rig.down(1);
+    rig.votes = true;
+    rig.decide();
+    let read = rig.read(0);
+    rig.run(200_000);
+    assert_eq!((rig.got(read), rig.members()), (None, vec![1]));
+    rig.up(1);
+    assert_eq!(rig.got(read), Some(2));
+}

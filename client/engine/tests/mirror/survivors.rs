@@ -613,3 +613,21 @@ fn last_node_does_not_wait_for_the_one_whose_eviction_was_withdrawn() {
     assert_eq!(rig.read_within(7, 1_000), Some(1));
     assert_eq!((rig.members(), rig.power_ons), (vec![2], 0));
 }
+
+#[test]
+fn withdrawn_eviction_does_not_let_one_member_go_on_under_min_in_sync_2() {
+    let mut rig = Rig::with_min_in_sync_two();
+    rig.write(7, 1);
+    rig.down(0);
+    rig.votes = false;
+    for slot in [1, 2] {
+        rig.replicas[slot].kill();
+        rig.down(slot);
+    }
+    rig.votes = true;
+    rig.decide();
+    rig.up(2);
+    rig.run(LONE_WAIT_MS + 10_000);
+    assert_eq!(rig.members(), vec![1, 2]);
+    rig.must_heal();
+}

@@ -70,6 +70,9 @@ pub struct Slot {
     hold_out: HoldOut,
     history: History,
     absence: Option<Absence>,
+    /// An attach has shown it to be recreated or rolled back, and it has not been a member since. A
+    /// later attach may not show that again.
+    was_unusable: bool,
 }
 
 impl Slot {
@@ -86,6 +89,7 @@ impl Slot {
             hold_out: HoldOut::default(),
             history: History::default(),
             absence: None,
+            was_unusable: false,
         }
     }
 
@@ -377,8 +381,7 @@ impl Slot {
         dirty: impl Iterator<Item = RegionIndex>,
     ) -> bool {
         let attach = self
-            .attach
-            .take()
+            .end_attach()
             .expect("only attached replicas are evicted");
         let was_member = attach.is_member();
         let was_attaching = !attach.is_answered();
@@ -438,7 +441,18 @@ impl Slot {
         if self.failures == 0 || self.fault == FaultReason::LinkLost {
             self.retry_at = attach_at;
         }
-        self.attach.take().map(|attach| attach.id())
+        self.end_attach().map(|attach| attach.id())
+    }
+
+    fn end_attach(&mut self) -> Option<Attach> {
+        let attach = self.attach.take()?;
+        self.was_unusable =
+            !attach.is_member() && (self.was_unusable || attach.needs_full_resync());
+        Some(attach)
+    }
+
+    pub fn was_unusable(&self) -> bool {
+        self.was_unusable
     }
 
     // ----

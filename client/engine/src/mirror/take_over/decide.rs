@@ -224,7 +224,8 @@ fn wait_ms(facts: &Facts, usable: Mask) -> Option<u64> {
     let is_running_whole = |it: Report| {
         !it.restarted && !it.has_unlisted_loss && (it.info.suspect == 0 || it.info.has_stamps)
     };
-    if facts.missing.within(facts.reprieved)
+    if facts.missing.is_empty()
+        || facts.missing.within(facts.reprieved) && usable.len() >= facts.min_in_sync
         || facts.forced
         || any(&is_running_whole)
         || mutant::is(Mutant::GoOnWithRestarted)
