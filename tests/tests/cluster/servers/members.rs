@@ -30,8 +30,7 @@ impl Site {
                  cluster remove-node {old}"
             ),
         );
-        self.kill(old, GATEWAY);
-        self.set_links(old, "down");
+        self.power_off(old, &[NODE, GATEWAY]);
         self.wait(new, &format!("cluster remove-gateway {old}-gw"));
     }
 
@@ -86,14 +85,11 @@ fn client_follows_a_replaced_server_and_ignores_the_new_cluster_at_its_address()
     site.add_client(&site.found(&[], ""), 1);
     let files = site.ok("client", SHOW_FILES);
     site.replace("server1", "server2");
-    site.wait("server1", "! ss -ltn | grep :7400");
     site.set_links("server1", "up");
     site.ok(
         "server1",
-        &format!(
-            "rm -r /etc/md99/* /var/lib/md99/* /run/pool /run/{NODE}
-             cluster init --name other --pool /run/other"
-        ),
+        "rm -r /etc/md99/* /var/lib/md99/* /run/pool
+         cluster init --name other --pool /run/other",
     );
 
     site.restart_gateway("client");

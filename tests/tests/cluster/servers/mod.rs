@@ -81,7 +81,8 @@ impl Site {
     fn kill(&self, host: &str, unit: &str) {
         let pid = self.ok(host, &format!("cat /run/{unit}/pid; rm -r /run/{unit}"));
         let pid = pid.trim();
-        self.ok(host, &format!("kill -KILL {pid}"));
+        // A removed node may have exited by itself.
+        self.ok(host, &format!("kill -KILL {pid} || [ ! -e /proc/{pid} ]"));
         let has_ended = format!(
             "[ ! -e /proc/{pid} ] || [ $(grep -cE '^(State:.Z|Threads:.1$)' /proc/{pid}/status) = 2 ]"
         );
