@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all, select_ok};
+use futures::future::{BoxFuture, join_all, select_ok, try_join_all};
 use futures::{FutureExt, StreamExt};
 use proto_cluster::network::{Endpoint, LinkFault, Measurement};
 use proto_frame::runtime::{redirect, socket};
@@ -13,6 +13,8 @@ use proto_tls::sink::{MAX_PACKET_BYTES, PREAMBLE};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::pace::{Pace, allowed_us};
 
 /// The kernel sends a connection request at least three times in this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3_300);
@@ -31,6 +33,12 @@ const SEARCH_WIDTH: u32 = 10;
 /// Further ports wait for their turn.
 const MAX_PARALLEL: usize = 32;
 const BANDWIDTH_TIME: Duration = Duration::from_secs(1);
+/// A burst has this many connections. Each sends what fits its first congestion window, which the
+/// peer's kernel acknowledges without delay.
+const BURST_WIDTH: usize = 8;
+const BURST_SEGMENTS: u32 = 10;
+const MAX_BURST_BYTES_EACH: u32 = 14_000;
+const BURST_POLL: Duration = Duration::from_millis(2);
 
 /// Measures everything but the bandwidth.
 pub fn measure_all(endpoints: Vec<Endpoint>) -> BoxFuture<'static, Vec<Measurement>> {
@@ -59,6 +67,57 @@ async fn measure(to: Endpoint) -> Measurement {
         found.packet_bytes = Some(passes_bytes);
     }
     found
+}
+
+/// The result of [`burst`].
+pub(crate) struct Burst {
+    pub pace: Pace,
+    pub sent_packets: u64,
+    pub lost_packets: u64,
+}
+
+/// Sends about 110 kB at once. A pause of either daemon can make the pace unknown, but not slow.
+pub(crate) async fn burst(peer: SocketAddr) -> Option<Burst> {
+    let connecting = try_join_all((0..BURST_WIDTH).map(|_| Path::connect(peer)));
+    let mut paths = within(CONNECT_TIMEOUT, connecting).await?.ok()?;
+    let round_trip_us = paths.iter().map(Path::round_trip_us).min()?;
+    let segment_bytes = paths[0].facts.segment_bytes.max(1);
+    let each = MAX_BURST_BYTES_EACH.min(BURST_SEGMENTS * segment_bytes);
+    let total = u64::from(each) * BURST_WIDTH as u64;
+    let block = filler(each as usize);
+    let began = Instant::now();
+    for path in &mut paths {
+        within(PACKET_TIMEOUT, path.tcp.write_all(&block))
+            .await?
+            .ok()?;
+    }
+    let written = Instant::now();
+    let allowed = Duration::from_micros(allowed_us(total, round_trip_us));
+    let mut pace = Pace::Unknown;
+    // The losses are known only once the packets have been repeated.
+    while written.elapsed() < allowed + SEARCH_TIMEOUT {
+        let is_overdue = written.elapsed() > allowed;
+        let mut left = 0;
+        for path in &paths {
+            left += socket::unacknowledged(&path.tcp).ok()?;
+        }
+        // A few lost packets leave a rest, on a fast link too.
+        let is_through = 4 * left <= total;
+        if is_through && began.elapsed() <= allowed {
+            pace = Pace::Fast;
+        } else if !is_through && is_overdue {
+            pace = Pace::Slow;
+        }
+        if left == 0 {
+            break;
+        }
+        sleep(BURST_POLL).await;
+    }
+    Some(Burst {
+        pace,
+        sent_packets: total.div_ceil(segment_bytes.into()),
+        lost_packets: paths.iter().map(Path::lost_packets).sum(),
+    })
 }
 
 /// An open connection of a probe.
@@ -159,6 +218,11 @@ impl Path {
             connected?;
             sleep(ACK_POLL).await;
         }
+    }
+
+    /// The kernel's measurement of the handshake.
+    pub fn round_trip_us(&self) -> u64 {
+        self.facts.round_trip_us
     }
 
     /// The packets that this connection has had to repeat, including its connection request.
@@ -268,6 +332,14 @@ mod tests {
         let found = measure(endpoint(never_accepts.local_addr().unwrap())).await;
         assert_eq!(found.fault, None);
         assert!(found.packet_bytes >= Some(1_500), "{found:?}");
+    }
+
+    #[tokio::test]
+    async fn a_burst_to_a_peer_that_reads_nothing_is_not_slow() {
+        let never_accepts = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let found = burst(never_accepts.local_addr().unwrap()).await.unwrap();
+        assert_ne!(found.pace, Pace::Slow);
+        assert_eq!(found.lost_packets, 0);
     }
 
     #[tokio::test]

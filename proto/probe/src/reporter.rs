@@ -1,13 +1,13 @@
 //! Sends a daemon's failing probes to the leader, through any member that it reaches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use proto_base::id::NodeId;
+use proto_base::id::{NodeId, VolumeId};
 use proto_cluster::cluster::{ClusterView, Member, Principal};
 use proto_cluster::json::to_document;
-use proto_cluster::network::{FailingProbe, LinkReport, Port};
+use proto_cluster::network::{FailingProbe, LinkFault, LinkReport, Port};
 use proto_grpc::pb::links_client::LinksClient;
 use proto_grpc::pb::{LinksRequest, RELAY_HEADER};
 use proto_tls::tls::{Dial, Expect, Tls};
@@ -57,18 +57,22 @@ impl Reporter {
         view: &ClusterView,
         round: usize,
         failing: impl Fn() -> Vec<FailingProbe>,
+        in_use: Option<BTreeSet<VolumeId>>,
     ) {
         for member in self.routes(view, round, &failing()) {
             let now = Instant::now();
             let max_gap = Duration::from_millis(MAX_AGE_MS);
             self.series.take_if(|series| now - series.end > max_gap);
             let start = self.series.as_ref().map_or(now, |series| series.start);
+            let (slow, failing) = failing()
+                .into_iter()
+                .partition(|it| it.fault == LinkFault::Slow);
             let report = LinkReport {
                 from: self.own.clone(),
                 reporting_ms: (now - start).as_millis() as u64,
-                failing: failing(),
-                slow: Vec::new(),
-                in_use: None,
+                failing,
+                slow,
+                in_use: in_use.clone(),
             };
             self.leader = self.send(view, member, &report).await;
             if self.leader.is_some() {

@@ -25,7 +25,10 @@ impl Received {
 
     fn proves(&self, probe: &FailingProbe, target: &Self) -> bool {
         // Such a probe has had answers, so its target was running.
-        if matches!(probe.fault, LinkFault::Mtu { .. } | LinkFault::Lossy) {
+        if matches!(
+            probe.fault,
+            LinkFault::Mtu { .. } | LinkFault::Lossy | LinkFault::Slow
+        ) {
             return true;
         }
         let start = self
@@ -50,15 +53,25 @@ impl LinkTable {
     pub fn network(&mut self, now_ms: u64) -> Network {
         self.0
             .retain(|_, it| now_ms.saturating_sub(it.at_ms) < MAX_AGE_MS);
-        let mut faulty = Vec::new();
+        let mut network = Network::default();
         for (from, source) in &self.0 {
-            for probe in &source.report.failing {
+            let report = &source.report;
+            network.reporting.push(from.clone());
+            if let (Principal::Gateway(name), Some(volumes)) = (from, &report.in_use) {
+                network.in_use.insert(name.clone(), volumes.clone());
+            }
+            for probe in report.failing.iter().chain(&report.slow) {
                 if self
                     .0
                     .get(&probe.to)
                     .is_some_and(|target| source.proves(probe, target))
                 {
-                    faulty.push(BrokenLink {
+                    let list = match probe.fault {
+                        LinkFault::Lossy => &mut network.lossy,
+                        LinkFault::Slow => &mut network.slow,
+                        _ => &mut network.broken,
+                    };
+                    list.push(BrokenLink {
                         from: from.clone(),
                         to: probe.to.clone(),
                         port: probe.port,
@@ -67,16 +80,7 @@ impl LinkTable {
                 }
             }
         }
-        let reporting = self.0.keys().cloned().collect();
-        let (lossy, broken) = faulty
-            .into_iter()
-            .partition(|link| link.fault == LinkFault::Lossy);
-        Network {
-            reporting,
-            broken,
-            lossy,
-            ..Network::default()
-        }
+        network
     }
 }
 

@@ -1,5 +1,6 @@
 //! The `Links` gRPC service, with which the leader collects the daemons' failing probes.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -70,10 +71,16 @@ impl Links for Services {
         }
         // This bounds the table.
         let view = &shown.view;
-        report
-            .failing
-            .truncate(2 * view.members.len() + view.gateways.len());
-        report.failing.retain(|probe| is_listed(view, &probe.to));
+        let ports = 2 * view.members.len() + view.gateways.len();
+        for probes in [&mut report.failing, &mut report.slow] {
+            // A lossy port may fail too.
+            probes.truncate(2 * ports);
+            probes.retain(|probe| is_listed(view, &probe.to));
+        }
+        if let Some(in_use) = &mut report.in_use {
+            let known: BTreeSet<_> = view.volumes.iter().map(|it| it.id).collect();
+            in_use.retain(|volume| known.contains(volume));
+        }
         let is_remote = matches!(&report.from, Principal::Gateway(name) if view.is_remote(name));
         if is_listed(view, &report.from) && !is_remote {
             self.link_table().record(now().boot_ms, report);
