@@ -8,6 +8,7 @@ use client_iscsi::iscsi::login;
 use client_session::session::decide::old_lease_until;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
+use proto_placement::verdict::hand_over_risk;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -539,6 +540,15 @@ pub(super) fn plan(
         is_share,
     }
     .choose(&request.gateways)?;
+    if let Some(risk) = hand_over_risk(&status.view, &status.network, volume, &owner) {
+        let name = &volume.name;
+        return Err(ErrorKind::Unavailable
+            .error(format!("volume {name} cannot move to {owner}: {risk}"))
+            .next(format!(
+                "check the firewall and the routes of {}; to move it regardless, unexport it first",
+                risk.host()
+            )));
+    }
     let change = FailoverChange {
         partner,
         no_partner: request.gateways.partner == PartnerRequest::Drop && known.partner.is_some(),

@@ -530,3 +530,49 @@ fn mirror_blocks_map_to_volume_offsets() {
     );
     assert_eq!(volume_byte(&volume, 0, u64::MAX), None);
 }
+
+#[test]
+fn a_move_is_refused_if_the_gateway_lacks_the_replicas_or_cannot_be_reached() {
+    use proto_cluster::network::{BrokenLink, LinkFault, Port};
+
+    let gateway = |name: &str| Principal::Gateway(name.into());
+    let node = |id| Principal::Node(NodeId(id));
+    let move_to_b = |links: &[(Principal, Principal, Port)], reporting: &[Principal]| {
+        let mut status = cluster(&[("a", "10.0.1.1", "10.0.1.1"), ("b", "10.0.1.4", "10.0.1.4")]);
+        status.view.volumes[0].export = Some("a".into());
+        status.network.reporting = reporting.to_vec();
+        for (from, to, port) in links.iter().cloned() {
+            let fault = LinkFault::Timeout;
+            status.network.broken.push(BrokenLink {
+                from,
+                to,
+                port,
+                fault,
+            });
+        }
+        let mut request = ExportVolume::default();
+        request.gateways.owner = Some("b".into());
+        export(&status, "a", request)
+            .map(drop)
+            .map_err(|it| it.to_string())
+    };
+    let all = [gateway("a"), gateway("b"), node(2)];
+    let outbound = [1, 2].map(|id| (gateway("b"), node(id), Port::Data));
+    let refusal = move_to_b(&outbound, &all).unwrap_err();
+    assert!(
+        refusal.contains("node-4 cannot reach the volume's data on node-1 and node-2"),
+        "{refusal}"
+    );
+    let inbound = [gateway("a"), node(2)].map(|from| (from, gateway("b"), Port::Control));
+    let refusal = move_to_b(&inbound, &all).unwrap_err();
+    assert!(
+        refusal.contains("no other host can connect to node-4"),
+        "{refusal}"
+    );
+    assert_eq!(
+        move_to_b(&outbound[..1], &all),
+        Ok(()),
+        "two replicas suffice"
+    );
+    assert_eq!(move_to_b(&outbound, &all[1..]), Ok(()), "the owner is down");
+}

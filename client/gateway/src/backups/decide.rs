@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use client_backup::{BackupId, Error};
 use proto_base::id::{ClusterId, VolumeId};
 use proto_cluster::cluster::*;
+use proto_placement::verdict::{Verdict, Verdicts};
 use uuid::Uuid;
 
 /// Jobs of one kind that a gateway runs at once. Further ones wait, or go to another gateway.
@@ -69,6 +70,36 @@ pub(super) fn startable<'a>(
         }
     }
     busy.split_off(already)
+}
+
+/// Whether `gateway` should leave a job to a running gateway on a better connected host.
+pub(super) fn has_better_runner(
+    view: &ClusterView,
+    verdicts: &Verdicts,
+    gateway: &str,
+    job: &BackupJob,
+    is_up: impl Fn(&str) -> bool,
+) -> bool {
+    let repository = view.backups.repositories.get(&job.repository);
+    let mut able = repository.into_iter().flat_map(|it| &it.gateways);
+    able.any(|other| {
+        // Nothing is known about the links of a remote gateway.
+        !view.is_remote(other)
+            && is_up(other)
+            && verdicts.gateway(other) < verdicts.gateway(gateway)
+    })
+}
+
+/// Whether `gateway` should take over a job from `runner`, although that is up.
+pub(super) fn replaces_runner(
+    view: &ClusterView,
+    verdicts: &Verdicts,
+    gateway: &str,
+    runner: &str,
+) -> bool {
+    verdicts.gateway(runner) == Verdict::CutOff
+        && verdicts.gateway(gateway) != Verdict::CutOff
+        && !view.is_remote(gateway)
 }
 
 /// Whether a job tries again after this error, instead of failing.
@@ -158,7 +189,43 @@ pub(super) fn holds(view: &ClusterView) -> BTreeSet<Hold> {
 
 #[cfg(test)]
 mod tests {
+    use proto_cluster::network::{BrokenLink, LinkFault, Network, Port};
+    use proto_placement::verdict::judge;
+
     use super::*;
+
+    #[test]
+    fn a_job_goes_to_the_gateway_that_is_not_cut_off() {
+        let mut view = view(Vec::new());
+        for name in ["a", "b", "c"] {
+            view.gateways.push(GatewayInfo {
+                name: name.into(),
+                control_addr: format!("host-{name}:7410"),
+                portal: format!("host-{name}:3260"),
+                nvme_portal: None,
+            });
+        }
+        let to_a = |from: &str| BrokenLink {
+            from: Principal::Gateway(from.into()),
+            to: Principal::Gateway("a".into()),
+            port: Port::Control,
+            fault: LinkFault::Timeout,
+        };
+        let network = Network {
+            broken: vec![to_a("b"), to_a("c")],
+            ..Network::default()
+        };
+        let verdicts = judge(&view, &network);
+        let job = verify(1, None);
+        assert!(has_better_runner(&view, &verdicts, "a", &job, |_| true));
+        assert!(!has_better_runner(&view, &verdicts, "b", &job, |_| true));
+        assert!(
+            !has_better_runner(&view, &verdicts, "a", &job, |it| it != "b"),
+            "c lacks the repository"
+        );
+        assert!(replaces_runner(&view, &verdicts, "b", "a"));
+        assert!(!replaces_runner(&view, &verdicts, "a", "b"));
+    }
 
     fn verify(number: u128, gateway: Option<&str>) -> BackupJob {
         let backup = BackupRef {

@@ -1,6 +1,7 @@
 //! The owner task: runs one session after another for as long as this gateway should have the
 //! volume open. [`SessionSequence`] decides when to open them, and the [`SessionDriver`] runs each.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use client_block::clock::now_ms;
@@ -15,7 +16,7 @@ use client_session::gateway::tasks;
 use client_session::session;
 use client_session::session::driver::{SessionDriver, SessionUser, VolumeSetup, wake_at};
 use client_session::session::lease::Lease;
-use futures::future::{Fuse, FutureExt};
+use futures::future::{BoxFuture, Fuse, FutureExt};
 use proto_base::id::{Epoch, VolumeId};
 use proto_cluster::cluster::{ClusterView, OpenedSession, VolumeInfo};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -42,6 +43,21 @@ impl OpenSession {
     pub(super) fn initiators(&self) -> oneshot::Receiver<Vec<SessionStatus>> {
         self.export.sessions()
     }
+}
+
+/// The open volumes that have an initiator.
+pub(super) fn volumes_in_use(shared: &Shared) -> BoxFuture<'static, BTreeSet<VolumeId>> {
+    let ask = |session: &OpenSession| (session.volume.id, session.initiators());
+    let asked: Vec<_> = shared.sessions().values().map(ask).collect();
+    Box::pin(async move {
+        let mut in_use = BTreeSet::new();
+        for (volume, initiators) in asked {
+            if initiators.await.is_ok_and(|it| !it.is_empty()) {
+                in_use.insert(volume);
+            }
+        }
+        in_use
+    })
 }
 
 /// Opens the volume and serves it until it is no longer wanted, reopening it after a lost session.

@@ -30,6 +30,7 @@ use proto_cluster::level::{FeatureLevel, Software};
 use proto_cluster::network::Network;
 use proto_placement::reachability::is_cut_off_for_data;
 use proto_placement::rooms::Rooms;
+use proto_placement::verdict::judge;
 use raft::prelude::Message;
 use uuid::Uuid;
 
@@ -805,12 +806,21 @@ impl ControlCore {
             }
             .into());
         }
-        // Use nodes that are down only if the others are too few or too full.
+        // Use nodes that are down or have faulty links only if the others are too few or too full.
         let view = self.machine.view_without_volumes();
+        let verdicts = judge(&view, &self.network);
         let plans = self.sparing_trash_in_drill(spec, all, &view.pools, |all| {
             let mut up = all.clone();
             up.retain(|node, _| *node == self.id || self.is_up(*node));
             up.retain(|node, _| !is_cut_off_for_data(&view, &self.network, *node));
+            let nodes: Vec<NodeId> = up.keys().copied().collect();
+            for preferred in verdicts.preferred_nodes(&view, &nodes, spec.replicas as usize) {
+                let mut rooms = up.clone();
+                rooms.retain(|node, _| preferred.contains(node));
+                if let Ok(plans) = self.machine.place_by_class(spec, &rooms, &rooms, &view) {
+                    return Ok(plans);
+                }
+            }
             self.machine.place_by_class(spec, all, &up, &view)
         })?;
         let mirrors = plans

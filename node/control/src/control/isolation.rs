@@ -1,10 +1,13 @@
 //! Judges whether an owner is cut off from its replicas, and whether another gateway is better
 //! connected. These are pure functions; see `docs/design/partitions.md`.
 
+use std::collections::BTreeSet;
+
 use proto_base::id::NodeId;
 use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::*;
 use proto_cluster::network::{LinkFault, Network};
+use proto_placement::verdict::is_too_few;
 
 /// An owner reports the loss of a node up to its node timeout and this much after the last contact.
 const DETECTION_SLACK_MS: u64 = 1_000;
@@ -12,11 +15,8 @@ const DETECTION_SLACK_MS: u64 = 1_000;
 const RECONNECT_MS: u64 = 700;
 /// For this long after a node's return, a failing probe may still describe its outage.
 const STALE_PROBE_MS: u64 = 2_000;
-
-/// Whether a mirror with only so many replicas has lost most of them, or cannot write.
-pub(super) fn is_too_few(volume: &VolumeInfo, mirror: &MirrorInfo, replicas: usize) -> bool {
-    replicas < volume.min_in_sync as usize || 2 * replicas < mirror.replicas.len()
-}
+/// This long after an owner has lost a node, the other daemons' probes have met the same fault.
+const PROBED_WITHIN_MS: u64 = 5_000;
 
 /// Whether the owner has no connection to the replica's node.
 fn is_lost(report: &ReplicaReport) -> bool {
@@ -111,6 +111,22 @@ impl Connectivity<'_> {
     pub fn is_cut_off(&self) -> bool {
         let mut mirrors = self.volume.mirrors.iter();
         mirrors.any(|mirror| is_too_few(self.volume, mirror, self.reached(mirror)))
+    }
+
+    /// Whether the owner has lost just one node, and so recently that the probes cannot tell yet
+    /// which of the two hosts is at fault. If it is the node's, a hand-over would do harm.
+    pub fn awaits_verdict(&self) -> bool {
+        let mut nodes = BTreeSet::new();
+        let mut is_recent = true;
+        for mirror in &self.volume.mirrors {
+            for replica in mirror.replicas.iter().filter(|it| self.is_lost(mirror, it)) {
+                nodes.insert(replica.node);
+                is_recent &= self
+                    .replica_report(mirror, replica)
+                    .is_some_and(|it| is_lost(it) && self.age_ms(it) < PROBED_WITHIN_MS);
+            }
+        }
+        nodes.len() == 1 && is_recent
     }
 
     /// Whether writes wait for as long as the owner's links stay as they are.

@@ -15,6 +15,7 @@ mod isolation;
 pub mod lease;
 pub mod rendezvous;
 pub mod resize;
+mod trial;
 mod upgrade;
 pub mod visibility;
 pub mod voters;

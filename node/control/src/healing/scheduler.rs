@@ -106,7 +106,7 @@ impl Scheduler {
         let is_usable = |node: NodeId, pool: &str| {
             cluster.takes_replicas(node) && !self.avoid_until.contains_key(&(node, pool.to_owned()))
         };
-        let mut layout = Layout::new(view, is_usable);
+        let mut layout = Layout::new(view, is_usable).heeding(&cluster.verdicts);
         let mut needs = self.needs(cluster, &layout, Vec::new());
         needs.retain(|need| {
             let can_copy = !need.volume.lifecycle.reclaimable
@@ -117,7 +117,7 @@ impl Scheduler {
             return Vec::new();
         }
         let emptied = with_empty_trash(view);
-        let mut roomier = Layout::new(&emptied, is_usable);
+        let mut roomier = Layout::new(&emptied, is_usable).heeding(&cluster.verdicts);
         let entries = needs.iter().find_map(|need| {
             let spot = target(&mut roomier, need)?;
             Some(trash_in_pool(
@@ -235,7 +235,8 @@ impl Scheduler {
         let is_avoided = |node, pool: &str| self.avoid_until.contains_key(&(node, pool.to_owned()));
         let mut layout = Layout::new(cluster.view, |node, pool| {
             cluster.takes_replicas(node) && !is_avoided(node, pool)
-        });
+        })
+        .heeding(&cluster.verdicts);
         // A node that returns during its maintenance gets the replicas that no other node can take.
         // Its operator may wait for a healthy cluster before ending the maintenance.
         let has_returned =

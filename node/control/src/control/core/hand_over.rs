@@ -1,8 +1,8 @@
 //! On the leader: moves a volume from an owner that is cut off from its replicas to a better
-//! connected gateway, and holds the evictions that would prevent that. See
-//! `docs/design/partitions.md`.
+//! connected gateway, holds the evictions that would prevent that, and moves the volume back if no
+//! host follows. See `docs/design/partitions.md`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use node_metadata::state::partners::PartnersCommand;
 use node_metadata::{Command, Proposal};
@@ -10,11 +10,13 @@ use proto_base::id::{Epoch, MirrorId, NodeId, SetVersion, VolumeId};
 use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
+use proto_placement::verdict::{Verdict, is_too_few, judge, strands_hosts};
 use uuid::Uuid;
 
 use super::{ControlCore, Now};
-use crate::control::isolation::{Connectivity, is_too_few};
+use crate::control::isolation::Connectivity;
 use crate::control::lease::BootMs;
+use crate::control::trial::{FOLLOW_WITHIN_MS, Outcome, Trial, has_hosts};
 use crate::healing::gateways::{can_take_hosts, hosts_can_follow, needs_its_gateway};
 
 /// How long an eviction waits for the owner's report of its cause.
@@ -49,12 +51,19 @@ struct HandOver {
 pub(super) struct HandOvers {
     evictions: BTreeMap<(VolumeId, MirrorId), HeldEviction>,
     started: BTreeMap<VolumeId, HandOver>,
+    /// Each volume's last hand-over with its time, until a host has followed it.
+    trials: BTreeMap<VolumeId, (BootMs, Trial)>,
+    /// The gateways to which no host has followed a volume, and the time of the last undoing. They
+    /// are not tried again until the volume's owner is well connected.
+    barred: BTreeMap<VolumeId, (BootMs, BTreeSet<String>)>,
 }
 
 impl HandOvers {
     pub fn retain(&mut self, exists: impl Fn(&VolumeId) -> bool) {
         self.evictions.retain(|(volume, _), _| exists(volume));
         self.started.retain(|volume, _| exists(volume));
+        self.trials.retain(|volume, _| exists(volume));
+        self.barred.retain(|volume, _| exists(volume));
     }
 
     /// When the owner first asked to change the mirror's present set, if that was held.
@@ -109,17 +118,25 @@ impl ControlCore {
         })
     }
 
-    /// The running gateways to which the volume could move. Hosts have a path only to the partner,
-    /// so another gateway counts only if the owner cannot write.
+    fn is_running(&self, now: Now, gateway: &str) -> bool {
+        let heard = self.gateways_heard.get(gateway);
+        heard.is_some_and(|at| now.boot_ms <= at + SUCCESSOR_HEARD_MS)
+    }
+
+    /// The running gateways to which the volume could move without losing its hosts. Hosts have a
+    /// path only to the partner, so another gateway counts only if the owner cannot write.
     fn alternatives(&self, now: Now, facts: &Connectivity<'_>, is_unwritable: bool) -> Vec<&str> {
-        let is_running = |name: &&str| {
-            let heard = self.gateways_heard.get(*name);
-            heard.is_some_and(|at| now.boot_ms <= at + SUCCESSOR_HEARD_MS)
-        };
+        let view = self.machine.view_without_volumes();
+        let verdicts = judge(&view, &self.network);
+        let barred = self.hand_overs.barred.get(&facts.volume.id);
         self.probing_gateways()
-            .filter(|name| *name != facts.owner)
-            .filter(|name| is_unwritable || facts.volume.is_served_by(name))
-            .filter(is_running)
+            .filter(|name| *name != facts.owner && self.is_running(now, name))
+            .filter(|name| {
+                facts.volume.is_served_by(name)
+                    || is_unwritable && verdicts.gateway(name) != Verdict::CutOff
+            })
+            .filter(|name| !strands_hosts(&view, &self.network, facts.owner, name))
+            .filter(|name| barred.is_none_or(|(_, names)| !names.contains(*name)))
             .collect()
     }
 
@@ -231,6 +248,7 @@ impl ControlCore {
     /// Judges an owner that has just reported, and starts a hand-over if one is due. Returns
     /// [`Self::is_handed_over`].
     pub(super) fn review_owner(&mut self, now: Now, id: VolumeId) -> bool {
+        self.review_trial(now, id);
         let Some(volume) = self.machine.volumes().get(&id) else {
             return false;
         };
@@ -242,6 +260,10 @@ impl ControlCore {
             if last.is_some_and(|it| now.boot_ms >= it.at + TRIAL_MS) {
                 self.hand_overs.started.remove(&id);
             }
+            let barred = self.hand_overs.barred.get(&id);
+            if barred.is_some_and(|(at, _)| now.boot_ms >= at + FOLLOW_WITHIN_MS) {
+                self.hand_overs.barred.remove(&id);
+            }
             return false;
         }
         let Some(successor) = self.with_connectivity(now, volume, |it| self.successor(now, it))
@@ -249,24 +271,82 @@ impl ControlCore {
             return false;
         };
         let epoch = volume.session.epoch;
-        if let Some(command) = move_command(volume, successor) {
-            let name = format!("hand-over of epoch {epoch} at {}", now.boot_ms);
-            let request = RequestId {
-                id: Uuid::new_v5(&id.0, name.as_bytes()),
-                since: self.machine.revision(),
-            };
-            let command = Command::Partners(command);
-            if self.propose_own(&Proposal { request, command }).is_none() {
+        let at = now.boot_ms;
+        if let Some(command) = move_command(volume, successor.clone()) {
+            let trial = self.next_trial(volume, successor);
+            if !self.propose_move(now, id, Command::Partners(command)) {
                 return false;
             }
+            match trial {
+                Some(trial) => self.hand_overs.trials.insert(id, (at, trial)),
+                None => self.hand_overs.trials.remove(&id),
+            };
         }
-        let at = now.boot_ms;
         self.hand_overs.started.insert(id, HandOver { epoch, at });
         true
     }
 
+    fn propose_move(&mut self, now: Now, id: VolumeId, command: Command) -> bool {
+        let name = format!("hand-over in term {} at {}", self.raft.term(), now.boot_ms);
+        let request = RequestId {
+            id: Uuid::new_v5(&id.0, name.as_bytes()),
+            since: self.machine.revision(),
+        };
+        self.propose_own(&Proposal { request, command }).is_some()
+    }
+
+    /// The trial of a hand-over to `to`, unless the volume returns to its hosts.
+    fn next_trial(&self, volume: &VolumeInfo, to: String) -> Option<Trial> {
+        let owner = volume.export.as_ref()?;
+        let earlier = self.hand_overs.trials.get(&volume.id);
+        let trial = match earlier.filter(|(_, it)| it.to == *owner) {
+            Some((_, it)) => Trial { to, ..it.clone() },
+            None => Trial {
+                from: owner.clone(),
+                to,
+                had_hosts: has_hosts(&self.network, owner, volume) == Some(true),
+            },
+        };
+        (trial.from != trial.to).then_some(trial)
+    }
+
+    /// Moves the volume back if no host can follow its hand-over. The new owner is well connected,
+    /// so it closes the volume in good order, as for an operator's move.
+    fn review_trial(&mut self, now: Now, id: VolumeId) {
+        let (Some((at, trial)), Some(volume)) = (
+            self.hand_overs.trials.get(&id),
+            self.machine.volumes().get(&id),
+        ) else {
+            return;
+        };
+        let outcome = trial.outcome(
+            now.boot_ms.saturating_sub(*at),
+            &self.machine.view_without_volumes(),
+            &self.network,
+            volume,
+            self.is_running(now, &trial.from),
+        );
+        match outcome {
+            Outcome::Pending => return,
+            Outcome::Stays => {}
+            Outcome::Undo => {
+                let failed = trial.to.clone();
+                if !self.propose_move(now, id, undo_command(volume, trial)) {
+                    return;
+                }
+                let (at, barred) = self.hand_overs.barred.entry(id).or_default();
+                *at = now.boot_ms;
+                barred.insert(failed);
+            }
+        }
+        self.hand_overs.trials.remove(&id);
+    }
+
     /// The gateway that should replace an owner that is cut off.
     fn successor(&self, now: Now, facts: &Connectivity<'_>) -> Option<String> {
+        if facts.awaits_verdict() {
+            return None;
+        }
         let volume = facts.volume;
         let has_flushed =
             |mirror: &MirrorInfo| self.hand_overs.held_since(volume, mirror).is_some();
@@ -292,6 +372,7 @@ impl ControlCore {
             let gateway = status.view.gateway(name);
             gateway.is_some_and(|it| can_take_hosts(&status, volume, owner, it))
         });
+        judge(&status.view, &self.network).keep_best_gateways(&mut better);
         // The ids spread the owner's volumes over the gateways.
         let index = volume.id.0.as_u128().checked_rem(better.len() as u128)?;
         Some(better[index as usize].to_owned())
@@ -315,5 +396,21 @@ fn move_command(volume: &VolumeInfo, successor: String) -> Option<PartnersComman
             lost: owner,
             successor,
         }
+    })
+}
+
+/// The command that exports the volume on its old owner again. A partner gets it by a swap.
+fn undo_command(volume: &VolumeInfo, trial: &Trial) -> Command {
+    if volume.partner() == Some(&trial.from) {
+        return Command::ExportVolume {
+            volume: volume.id,
+            gateway: Some(trial.from.clone()),
+        };
+    }
+    Command::Partners(PartnersCommand::Replace {
+        volume: volume.id,
+        expected: vec![trial.to.clone()],
+        lost: trial.to.clone(),
+        successor: trial.from.clone(),
     })
 }

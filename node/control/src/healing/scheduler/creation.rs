@@ -63,6 +63,7 @@ impl Creations {
                 };
                 let layout = layout.get_or_insert_with(|| {
                     Layout::new(view, |node, _| cluster.takes_replicas(node))
+                        .heeding(&cluster.verdicts)
                 });
                 let Some(spot) = layout.target(mirror, Some(stuck), |_, _| true) else {
                     continue;

@@ -1,4 +1,5 @@
 use node_metadata::state::membership::MembershipCommand;
+use proto_cluster::network::{BrokenLink, LinkFault, Port};
 
 use super::*;
 use crate::healing::scheduler::{MAX_PER_NODE, MAX_PER_POOL};
@@ -395,4 +396,21 @@ fn a_deletion_that_waits_for_a_dead_node_holds_neither_the_name_nor_the_space() 
         Answer::Refused(_)
     ));
     rig.ok(creation(&spec, 2, &[1, 2]));
+}
+
+#[test]
+fn a_rebuild_avoids_a_node_with_slow_links() {
+    let mut rig = Rig::new(5);
+    rig.create("tank", 3, 3, 3);
+    rig.rebuild_after(10);
+    let to_node_4 = |from| BrokenLink {
+        from: Principal::Node(NodeId(from)),
+        to: Principal::Node(NodeId(4)),
+        port: Port::Data,
+        fault: LinkFault::Slow,
+    };
+    rig.network.slow = [2, 3].map(to_node_4).into();
+    rig.down.insert(NodeId(1));
+    rig.run(25);
+    assert_eq!(rig.counts(), [0, 3, 3, 0, 3]);
 }

@@ -7,9 +7,41 @@ use super::*;
 
 impl Rig {
     fn with_partner() -> Self {
-        let mut bench = Bench::ready();
+        Self::with_replicas(3, 1)
+    }
+
+    fn with_replicas(replicas: u32, min_in_sync: u32) -> Self {
+        let mut bench = Bench {
+            machine: Metadata::default(),
+            requests: 1_000,
+        };
+        let definition = definition();
+        bench.ok(Command::Init { definition });
+        for node in [1, 2, 3].map(NodeId) {
+            let pools = vec![pool(node.0, "p1", 4 << 20)];
+            bench.ok(Command::ReportPools { node, pools });
+        }
+        let mut create = bench.create(VOLUME, "tank", 10);
+        if let Command::CreateVolume { spec, mirrors, .. } = &mut create {
+            mirrors[0].replicas.truncate(replicas as usize);
+            spec.replicas = replicas;
+            spec.min_in_sync = min_in_sync;
+        }
+        bench.ok(create);
+        for node in (1..=replicas.into()).map(NodeId) {
+            let replica = rid(10 + u128::from(node.0));
+            bench.ok(Command::ReplicaReady { node, replica });
+        }
         let level = FeatureLevel::VOLUME_OPTIONS;
         bench.ok(Command::RaiseFeatureLevel { level });
+        for name in ["a", "b"] {
+            let gateway = GatewayInfo {
+                control_addr: format!("host-{name}:7410"),
+                portal: format!("host-{name}:3260"),
+                ..gateway(name)
+            };
+            bench.ok(Command::RegisterGateway { gateway });
+        }
         let mut change = Box::<OptionsChange>::default();
         change.failover.owner = Some("a".into());
         change.failover.partner = Some("b".into());
@@ -32,9 +64,10 @@ impl Rig {
             self.tick(100);
             self.answer(&[MsgHeartbeat, MsgAppend]);
         }
-        self.core
-            .gateways_heard
-            .insert("b".into(), self.now.boot_ms);
+        for name in ["a", "b"] {
+            let heard = &mut self.core.gateways_heard;
+            heard.insert(name.into(), self.now.boot_ms);
+        }
     }
 
     fn volume(&self) -> &VolumeInfo {
@@ -43,6 +76,11 @@ impl Rig {
 
     /// Reports this fault of the first two replicas. Returns whether the lease was renewed.
     fn owner_reports(&mut self, fault: Option<ReasonCode>) -> bool {
+        self.reports([fault, fault, None], 1_000)
+    }
+
+    /// The session's owner reports faults that have lasted for `age_ms`.
+    fn reports(&mut self, faults: [Option<ReasonCode>; 3], age_ms: u64) -> bool {
         let replica = |(id, code): (u128, Option<ReasonCode>)| ReplicaReport {
             replica: rid(id),
             condition: code.map_or(ReplicaCondition::InSync, |_| ReplicaCondition::Missing),
@@ -57,7 +95,7 @@ impl Rig {
         };
         let mirrors = vec![MirrorReport {
             mirror: MIRROR,
-            replicas: [(11, fault), (12, fault), (13, None)].map(replica).into(),
+            replicas: (11..).zip(faults).map(replica).collect(),
             waiting: None,
             waiting_code: None,
             set_version: Some(self.volume().mirrors[0].in_sync.version),
@@ -67,16 +105,16 @@ impl Rig {
         }];
         let report = Some(SessionReport {
             mirrors,
-            sent_unix_ms: 1_000,
+            sent_unix_ms: age_ms,
             ..SessionReport::default()
         });
         let sessions = vec![SessionRenewal {
             volume: VOLUME,
-            epoch: Epoch(1),
+            epoch: self.volume().session.epoch,
             report,
         }];
         let renewal = Request::Renew {
-            gateway: "a".into(),
+            gateway: self.volume().session.owner().unwrap().into(),
             sessions,
         };
         let ticket = self.ask(Request::FromGateway(Software::current(), Box::new(renewal)));
@@ -228,4 +266,106 @@ fn an_owner_that_sends_no_large_packets_is_replaced_before_it_notices() {
 #[test]
 fn an_owner_that_receives_no_large_packets_is_replaced_before_it_notices() {
     is_replaced_behind_a_wrong_mtu(|owner, node| (node, owner, Port::Control));
+}
+
+impl Rig {
+    /// No other host can connect to gateway `b`.
+    fn firewall_partner(&mut self) {
+        let others = [Principal::Gateway("a".into()), Principal::Node(NodeId(1))];
+        let network = &mut self.core.network;
+        network.reporting.push(others[1].clone());
+        network.broken.extend(others.map(|from| BrokenLink {
+            from,
+            to: Principal::Gateway("b".into()),
+            port: Port::Control,
+            fault: LinkFault::Timeout,
+        }));
+    }
+
+    fn set_in_use(&mut self, gateway: &str, is_in_use: bool) {
+        let volumes = is_in_use.then_some(VOLUME).into_iter().collect();
+        self.core.network.in_use.insert(gateway.into(), volumes);
+    }
+
+    /// A volume that has just moved to `b`, which has opened it.
+    fn handed_over(had_hosts: bool) -> Self {
+        let mut rig = Self::with_partner();
+        rig.set_in_use("a", had_hosts);
+        rig.set_in_use("b", false);
+        rig.owner_reports(Some(ReasonCode::ConnectionLost));
+        rig.pass(3_000);
+        assert!(rig.partner_opens().is_some());
+        rig
+    }
+
+    /// The gateway that should serve the volume after `b` has been its owner for this long.
+    fn export_after(&mut self, ms: u64) -> &str {
+        self.pass(ms);
+        assert!(self.owner_reports(None));
+        self.volume().export.as_deref().unwrap()
+    }
+}
+
+#[test]
+fn a_partner_that_no_host_can_reach_does_not_take_over() {
+    let mut rig = Rig::with_partner();
+    rig.firewall_partner();
+    assert!(rig.owner_reports(Some(ReasonCode::ConnectionLost)));
+    assert!(rig.evicts());
+}
+
+#[test]
+fn the_loss_of_one_node_moves_the_volume_only_after_the_probes_have_had_their_time() {
+    let mut rig = Rig::with_replicas(2, 2);
+    rig.pass(5_000);
+    let faults = [None, Some(ReasonCode::ConnectionLost), None];
+    assert!(rig.reports(faults, 2_000));
+    assert!(!rig.reports(faults, 5_000));
+    assert_eq!(rig.volume().export.as_deref(), Some("b"));
+}
+
+#[test]
+fn a_hand_over_is_undone_when_the_new_owner_proves_unreachable() {
+    let mut rig = Rig::handed_over(false);
+    assert_eq!(rig.export_after(3_000), "b");
+    rig.firewall_partner();
+    assert_eq!(rig.export_after(0), "a");
+    assert_eq!(rig.volume().partner(), Some("b"));
+}
+
+#[test]
+fn a_hand_over_that_no_host_follows_is_undone_and_not_repeated() {
+    let mut rig = Rig::handed_over(true);
+    assert_eq!(rig.export_after(9_000), "b");
+    assert_eq!(rig.export_after(9_000), "a");
+    let open = Request::Open {
+        request: rig.request(),
+        volume: VOLUME,
+        gateway: "a".into(),
+        take_over: true,
+    };
+    rig.ask(Request::FromGateway(Software::current(), Box::new(open)));
+    rig.answer(&[MsgAppend]);
+    assert_eq!(rig.volume().session.owner(), Some("a"));
+    rig.core
+        .network
+        .broken
+        .extend([1, 2].map(|node| BrokenLink {
+            from: Principal::Gateway("a".into()),
+            to: Principal::Node(NodeId(node)),
+            port: Port::Data,
+            fault: LinkFault::Timeout,
+        }));
+    assert!(rig.owner_reports(Some(ReasonCode::ConnectionLost)));
+    assert_eq!(rig.volume().export.as_deref(), Some("a"));
+}
+
+#[test]
+fn a_hand_over_stays_if_a_host_has_followed_or_none_was_connected() {
+    let mut followed = Rig::handed_over(true);
+    followed.set_in_use("b", true);
+    assert_eq!(followed.export_after(1_000), "b");
+    followed.set_in_use("b", false);
+    assert_eq!(followed.export_after(18_000), "b");
+    assert_eq!(Rig::handed_over(false).export_after(18_000), "b");
 }
