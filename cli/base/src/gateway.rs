@@ -1,6 +1,8 @@
 //! Queries gateways, and chooses one to serve a volume. [`client_admin::admin`] does the work.
 
 pub use client_admin::admin::state::{is_new, is_up};
+#[doc(hidden)]
+pub use proto_placement::hosts::gateway_host as host_of;
 
 use client_admin::admin::{CallerHost, choose_gateway, gateways};
 use proto_base::id::VolumeId;

@@ -12,6 +12,7 @@ use proto_tls::tls::{Dial, Expect, Tls, describe, unix_ms};
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 
+use super::bandwidth::laggards;
 use super::result::{Answer, NetworkCheck, broken_links, summarise};
 use super::{Hosts, diagnose};
 use crate::gateway;
@@ -23,6 +24,8 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(8);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The reading with the shortest round trip counts.
 const CLOCK_READINGS: usize = 3;
+/// A busy host slows a measurement too, so a slow link gets this many more. The best one counts.
+const REPEATS: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
@@ -45,10 +48,12 @@ pub fn check<'a>(
         let asked: Vec<_> = daemons().map(|from| ask(view, tls, from, &all)).collect();
         let mut answers = join_all(asked).await;
         if depth == Depth::Bandwidth {
-            for answer in &mut answers {
-                if let Err(why) = add_bandwidth(view, tls, &hosts, answer).await {
-                    answer.error = Some(why);
-                }
+            add_bandwidths(view, tls, &hosts, &mut answers, |_, _| true).await;
+            for _ in 0..REPEATS {
+                let mut slow = laggards(&answers);
+                slow.retain(|it| it.is_fault());
+                let is_slow = |from: &_, to: &_| slow.iter().any(|it| it.is_between(from, to));
+                add_bandwidths(view, tls, &hosts, &mut answers, is_slow).await;
             }
         }
         summarise(status, &hosts, &answers)
@@ -175,19 +180,36 @@ async fn ask(view: &ClusterView, tls: &Tls, from: &Endpoint, to: &[String]) -> A
     answer
 }
 
+/// Measures the `wanted` links, one after the other.
+async fn add_bandwidths(
+    view: &ClusterView,
+    tls: &Tls,
+    hosts: &Hosts,
+    answers: &mut [Answer],
+    wanted: impl Fn(&Principal, &Principal) -> bool + Sync,
+) {
+    for answer in answers {
+        if let Err(why) = add_bandwidth(view, tls, hosts, answer, &wanted).await {
+            answer.error = Some(why);
+        }
+    }
+}
+
 /// Each host's first daemon stands for it. A witness moves no data.
 async fn add_bandwidth(
     view: &ClusterView,
     tls: &Tls,
     hosts: &Hosts,
     answer: &mut Answer,
+    wanted: &(dyn Fn(&Principal, &Principal) -> bool + Sync),
 ) -> Result<(), String> {
     let mut ends: Vec<&Endpoint> = hosts.list.iter().map(|host| &host.daemons[0]).collect();
     ends.retain(|end| !matches!(end.daemon, Principal::Witness(_)));
-    let Some(from) = ends.iter().find(|end| end.daemon == answer.from) else {
+    let Some(&from) = ends.iter().find(|end| end.daemon == answer.from) else {
         return Ok(());
     };
     let mut daemon = Daemon::new(view, tls, from)?;
+    ends.retain(|to| wanted(&answer.from, &to.daemon));
     for to in ends {
         let known = answer
             .measurements
@@ -195,7 +217,8 @@ async fn add_bandwidth(
             .rfind(|it| it.to.daemon == to.daemon);
         if let Some(known) = known.filter(|it| it.fault.is_none()) {
             let found = daemon.probe(&[to.daemon.path()], Depth::Bandwidth).await?;
-            known.bytes_per_second = found.last().and_then(|it| it.bytes_per_second);
+            let rate = found.last().and_then(|it| it.bytes_per_second);
+            known.bytes_per_second = known.bytes_per_second.max(rate);
         }
     }
     Ok(())

@@ -27,7 +27,7 @@ struct MatrixHost {
 struct BrokenPair {
     from: String,
     to: String,
-    /// `timeout`, `refused`, `no-route`, `unresolved`, `mtu`, `lossy` or `failed`.
+    /// `timeout`, `refused`, `no-route`, `unresolved`, `mtu`, `lossy`, `slow` or `failed`.
     state: &'static str,
     /// With `mtu`, the largest packet that passes.
     packet_bytes: Option<u32>,

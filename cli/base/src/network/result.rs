@@ -8,6 +8,7 @@ use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::bandwidth::{Laggard, laggards, rate_words};
 use super::diagnosis::{Cause, fault_words};
 use super::{Hosts, diagnose};
 use crate::render;
@@ -111,12 +112,25 @@ pub(super) fn summarise(status: &ClusterStatus, hosts: &Hosts, answers: &[Answer
     for stopped in answers.iter().filter(|it| is_stopped(it, answers)) {
         broken.retain(|link: &BrokenLink| link.to != stopped.from);
     }
-    // One probe cannot tell a lossy link, so that finding comes from the continuous ones.
+    // One probe cannot tell a lossy or slow link, so those findings come from the continuous ones.
     broken.extend_from_slice(&status.network.lossy);
+    broken.extend_from_slice(&status.network.slow);
+    let laggards = laggards(answers);
+    let slow = laggards.iter().filter(|it| it.is_fault());
+    broken.extend(slow.map(|it| it.link.clone()));
+    let mut notes = notes(&links);
+    notes.extend(laggards.first().and_then(|it| bandwidth_note(hosts, it)));
     for Cause {
-        mut reason, links, ..
+        mut reason,
+        links,
+        is_uniform,
+        ..
     } in diagnose(hosts, &broken)
     {
+        if is_uniform {
+            notes.push(reason.cause);
+            continue;
+        }
         let is_silent = |it: &Answer| it.clock_ahead_ms.is_none();
         let to_silent =
             |link: &&BrokenLink| answers.iter().any(|it| it.from == link.to && is_silent(it));
@@ -145,7 +159,7 @@ pub(super) fn summarise(status: &ClusterStatus, hosts: &Hosts, answers: &[Answer
         // A member that has not received the metadata yet lists no host.
         ok: reasons.is_empty() && !hosts.is_empty(),
         stale: status.stale,
-        notes: notes(&links),
+        notes,
         hosts,
         links,
         findings: reasons
@@ -183,6 +197,16 @@ fn notes(links: &[CheckedLink]) -> Vec<String> {
         ));
     }
     notes
+}
+
+fn bandwidth_note(hosts: &Hosts, slowest: &Laggard) -> Option<String> {
+    Some(format!(
+        "{} sends {} only {}, and the fastest link carries {}",
+        hosts.name_of(&slowest.link.from)?,
+        hosts.name_of(&slowest.link.to)?,
+        rate_words(slowest.bytes_per_second),
+        rate_words(slowest.best_bytes_per_second),
+    ))
 }
 
 fn links_of(view: &ClusterView, hosts: &Hosts, answer: &Answer) -> Vec<CheckedLink> {

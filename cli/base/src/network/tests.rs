@@ -180,3 +180,47 @@ fn a_stopped_daemon_and_different_mtus_are_no_broken_links() {
     );
     assert!(found.notes[0].contains("s1 sends s3 packets of 1500 bytes"));
 }
+
+#[test]
+fn a_link_far_below_the_others_is_a_finding_if_it_is_slow_and_otherwise_a_note() {
+    let status = servers();
+    let check = |mbit_to_s3: u64| {
+        let answer = |number| {
+            let measure = |to: Endpoint| {
+                let mbit = if to.daemon == node(3) {
+                    mbit_to_s3
+                } else {
+                    9_400
+                };
+                Measurement {
+                    fault: None,
+                    round_trip_us: Some(50),
+                    packet_bytes: Some(1_500),
+                    bytes_per_second: (to.port == Port::Data).then_some(mbit * 125_000),
+                    to,
+                }
+            };
+            let probed = Endpoint::probed_by(&status.view, &node(number));
+            Answer {
+                from: node(number),
+                clock_ahead_ms: Some(0),
+                measurements: probed.into_iter().map(measure).collect(),
+                error: None,
+            }
+        };
+        summarise(&status, &Hosts::of(&status.view), &[1, 2, 3].map(answer))
+    };
+    let slow = check(10);
+    let causes: Vec<&str> = slow.findings.iter().map(|it| it.cause.as_str()).collect();
+    assert_eq!(
+        causes,
+        ["the links of s3 to s1 and s2 are too slow, which delays I/O"]
+    );
+    let gigabit = check(940);
+    assert!(gigabit.ok);
+    assert_eq!(
+        gigabit.notes,
+        ["s1 sends s3 only 940.0 Mbit/s, and the fastest link carries 9.4 Gbit/s"]
+    );
+    assert!(check(3_000).notes.is_empty());
+}

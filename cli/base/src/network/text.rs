@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proto_cluster::network::Port;
 
+use super::bandwidth::rate_words;
 use super::result::{CheckedLink, NetworkCheck, OK, UNKNOWN};
 use crate::render;
 
@@ -87,10 +88,5 @@ fn path_cell(link: &CheckedLink) -> String {
 }
 
 fn bandwidth_cell(link: &CheckedLink) -> String {
-    let megabits = link.bytes_per_second.unwrap_or_default() as f64 * 8.0 / 1e6;
-    if megabits < 1e3 {
-        format!("{megabits:.1} Mbit/s")
-    } else {
-        format!("{:.1} Gbit/s", megabits / 1e3)
-    }
+    rate_words(link.bytes_per_second.unwrap_or_default())
 }

@@ -5,6 +5,7 @@ use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::*;
 
 use super::name;
+use crate::gateway::host_of;
 
 pub(super) fn start_member(view: &ClusterView, id: NodeId) -> String {
     let name = name(view, id);
@@ -20,15 +21,23 @@ pub(super) fn node_log(view: &ClusterView, id: NodeId) -> String {
     Supervisor::current().read_log("md99-node", &name(view, id))
 }
 
-pub(super) fn gateway_log(gateway: &str) -> String {
+/// How to read the log of a unit on a gateway's host. Kubernetes finds the pod by the gateway's name.
+fn read_log(view: &ClusterView, unit: &str, gateway: &str) -> String {
+    match Supervisor::current() {
+        systemd @ Supervisor::Systemd => systemd.read_log(unit, host_of(view, gateway)),
+        kubernetes => kubernetes.read_log(unit, gateway),
+    }
+}
+
+pub(super) fn gateway_log(view: &ClusterView, gateway: &str) -> String {
     if is_library_client(gateway) {
         return format!("read the output of the program {gateway}, or end it with `kill`");
     }
-    Supervisor::current().read_log("md99-gateway", gateway)
+    read_log(view, "md99-gateway", gateway)
 }
 
-pub(super) fn start_gateway(gateway: &str) -> String {
-    Supervisor::current().start("md99-gateway", gateway, Some(gateway))
+pub(super) fn start_gateway(view: &ClusterView, gateway: &str) -> String {
+    Supervisor::current().start("md99-gateway", host_of(view, gateway), Some(gateway))
 }
 
 pub(super) fn start_any_gateway() -> String {
@@ -42,6 +51,6 @@ pub(super) fn check_disk(view: &ClusterView, id: NodeId) -> String {
     )
 }
 
-pub(super) fn share_log(gateway: &str) -> String {
-    Supervisor::current().read_log("md99-shares", gateway)
+pub(super) fn share_log(view: &ClusterView, gateway: &str) -> String {
+    read_log(view, "md99-shares", gateway)
 }

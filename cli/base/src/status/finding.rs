@@ -21,6 +21,8 @@ pub(super) enum Origin {
     Member(NodeId),
     Gateway(String),
     Pool(NodeId, String),
+    /// The faulty links of a host, or of a pair of hosts.
+    Links(ReasonCode, String),
 }
 
 /// What a cause does to one volume.
@@ -232,6 +234,7 @@ impl Finding {
             Some(Origin::Member(id)) => format!("member/{}", id.0),
             Some(Origin::Gateway(name)) => format!("gateway/{name}"),
             Some(Origin::Pool(node, name)) => format!("pool/{}/{name}", node.0),
+            Some(Origin::Links(code, hosts)) => format!("{code}/{hosts}"),
             None => format!("{}/{}", self.reason.code, self.key.as_ref()?),
         })
     }

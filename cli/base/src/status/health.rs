@@ -150,7 +150,7 @@ fn members(status: &ClusterStatus, report: &mut Report) {
             advice::start_member(&status.view, member.id),
         );
         finding
-            .with_origin(Origin::Member(member.id))
+            .with_origin(super::network::origin_of_absence(status, member.id))
             .counted_as("members")
             .planned_if(status.view.is_member_in_maintenance(member.id))
             .provisional_if(status.is_leader_new());
@@ -176,7 +176,7 @@ fn gateways(status: &ClusterStatus, report: &mut Report) {
         let name = &gateway.name;
         let next = format!(
             "{}, or `cluster remove-gateway {name}`",
-            advice::start_gateway(name)
+            advice::start_gateway(&status.view, name)
         );
         let what = format!("{name} is silent: it is stopped or cut off");
         let finding = report.problem(Health::Degraded, ReasonCode::GatewaySilent, what, next);

@@ -4,7 +4,7 @@ use client_admin::admin::state::pool_problems;
 use proto_cluster::cluster::*;
 
 use super::finding::Origin;
-use super::{advice, member_state, name};
+use super::{advice, member_state, name, network};
 
 /// A replica's state, combined from raft and the owner's report. The owner learns first that a
 /// replica is failing, and raft that it left the in-sync set, so the worse of the two applies. Raft
@@ -105,7 +105,7 @@ impl<'a> Standing<'a> {
     }
 }
 
-/// Why a replica is not in sync, and the member or pool that has its own finding for that. The
+/// Why a replica is not in sync, and the member, pool or link that has its own finding for that. The
 /// owner sees only that requests fail, so the leader's view of the node and the node's view of its
 /// pool come first.
 pub(super) fn cause(
@@ -129,7 +129,7 @@ pub(super) fn cause(
         let down = Reason::new(ReasonCode::MemberDown, format!("{node} is down"));
         return (
             down.with_next(advice::start_member(view, member.id)),
-            Some(Origin::Member(member.id)),
+            Some(network::origin_of_absence(status, member.id)),
         );
     }
     if reported.code == ReasonCode::MemberFlapping {
@@ -151,9 +151,9 @@ pub(super) fn cause(
         return (
             cut.with_next(format!(
                 "check the route and the firewall, and {}",
-                advice::gateway_log(gateway)
+                advice::gateway_log(view, gateway)
             )),
-            None,
+            network::origin_of_cut(status, gateway, &member.into()),
         );
     }
     let pool = view

@@ -347,7 +347,7 @@ fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Obstacle> {
         (_, Some(gateway)) if gateway::is_up(status, gateway) => None,
         (_, Some(gateway)) => Some(Obstacle {
             cause: format!("{gateway} is silent"),
-            next: advice::start_gateway(gateway),
+            next: advice::start_gateway(&status.view, gateway),
         }),
         (_, None) if status.view.gateways.iter().any(is_usable) => None,
         (_, None) => Some(Obstacle {

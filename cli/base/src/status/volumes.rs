@@ -11,7 +11,7 @@ use super::finding::{Impact, Origin};
 use super::health::{Health, Owner, awaits_gateways, is_caretaker_opening, last_report, owner};
 use super::replicas::{Standing, cause, standing};
 use super::report::Report;
-use super::{advice, backups, library, place, snapshots};
+use super::{advice, backups, library, network, place, snapshots};
 use crate::{gateway, render};
 
 /// A new volume may take this long to open for the first time. It has no initiators yet.
@@ -91,7 +91,7 @@ fn add_partner(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report)
     let cause = format!("its partner {partner} is silent");
     let next = format!(
         "{}, or choose another with `cluster export-volume {name} --ha`",
-        advice::start_gateway(partner)
+        advice::start_gateway(&status.view, partner)
     );
     let finding = report.problem(Health::Degraded, ReasonCode::GatewaySilent, cause, next);
     finding
@@ -160,7 +160,7 @@ fn add_unserved(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
             Health::Waiting,
             ReasonCode::VolumeNotOpened,
             cause,
-            advice::gateway_log(gateway),
+            advice::gateway_log(&status.view, gateway),
         )
     } else {
         let cause = format!(
@@ -169,7 +169,7 @@ fn add_unserved(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
         );
         let next = format!(
             "{}, or move the volume with `cluster export-volume {name}`",
-            advice::start_gateway(gateway)
+            advice::start_gateway(&status.view, gateway)
         );
         report
             .problem(Health::Waiting, ReasonCode::GatewaySilent, cause, next)
@@ -187,7 +187,7 @@ fn add_io(
     report: &mut Report,
 ) {
     let name = &volume.name;
-    let gateway_log = advice::gateway_log(volume.session.owner().unwrap_or_default());
+    let gateway_log = advice::gateway_log(&status.view, volume.session.owner().unwrap_or_default());
     if let Some(locked) = session.locked_reason()
         && volume.export.is_some()
     {
@@ -209,7 +209,7 @@ fn add_io(
             add_slow(status, volume, index, &mirror.io, &gateway_log, report);
         }
     }
-    let share_log = advice::share_log(volume.session.owner().unwrap_or_default());
+    let share_log = advice::share_log(&status.view, volume.session.owner().unwrap_or_default());
     if share_state(status, volume) == ShareState::Starting {
         let cause = "its NFS server is starting";
         let next = format!("if this lasts, {share_log}");
@@ -251,9 +251,20 @@ fn add_io(
                 ReasonCode::ShareNearlyFull => (Health::Healthy, &share_log),
                 _ => (Health::Degraded, &gateway_log),
             };
+            let mut origin = None;
+            if warning.code == ReasonCode::PartnerUnlinked
+                && let (Some(owner), Some(partner)) = (volume.session.owner(), volume.partner())
+            {
+                origin = network::origin_of_cut(status, owner, &Principal::Gateway(partner.into()));
+            }
+            let impact = match origin {
+                Some(_) => Impact::state("cannot fail over"),
+                None => Impact::Implied,
+            };
             report
                 .relay(health, warning, log)
-                .affecting(name, Impact::Implied);
+                .affecting(name, impact)
+                .with_origin(origin);
         }
     }
 }
@@ -266,6 +277,12 @@ fn add_slow(
     log: &str,
     report: &mut Report,
 ) {
+    // Slow requests come and go behind a slow link, which has a finding of its own.
+    let owner = volume.session.owner().unwrap_or_default();
+    let mut suspects = replicas(volume).filter(|it| io.slowest.is_none_or(|id| id == it.id));
+    if !io.is_stalled() && suspects.any(|it| network::is_impaired(status, owner, it.node)) {
+        return;
+    }
     let span = |ms| render::span(Duration::from_millis(ms));
     let (health, code, state, plural) = if io.is_stalled() {
         let state = format!("has completed no request for {}", span(io.stalled_ms));

@@ -278,7 +278,8 @@ impl Observed {
             let daemon = self.gateways.get(&info.name);
             let verdict = leader_verdict(status, is_current, gateway::is_up(status, name));
             let next = || {
-                let start = Supervisor::current().start("md99-gateway", name, Some(name));
+                let host = gateway::host_of(&status.view, name);
+                let start = Supervisor::current().start("md99-gateway", host, Some(name));
                 format!("{start}, or check its network")
             };
             Member {

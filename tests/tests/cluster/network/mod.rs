@@ -3,6 +3,7 @@
 mod check;
 mod cuts;
 mod drills;
+mod verdict;
 
 use std::path::PathBuf;
 use std::time::Duration;
