@@ -41,7 +41,7 @@ fn reason(hosts: &Hosts, cause: &LinkCause) -> Reason {
         FaultClass::Cut => cut_reason(hosts, cause, &places),
         FaultClass::Narrow => mtu_reason(cause),
         FaultClass::Impaired if cause.edges.iter().any(is_slow) => Reason::new(
-            ReasonCode::IoSlow,
+            ReasonCode::LinkSlow,
             format!("{} too slow, which delays I/O", subject(cause, "is", "are")),
         )
         .with_next(format!(
@@ -55,7 +55,7 @@ fn reason(hosts: &Hosts, cause: &LinkCause) -> Reason {
             "check the cables, the load, and the error counters in `ip -s link` on {places} and in the switches"
         )),
         FaultClass::SlowEverywhere => Reason::new(
-            ReasonCode::IoSlow,
+            ReasonCode::LinkSlow,
             "every link between the hosts is slow, which delays I/O",
         )
         .with_next("check the speed of the switches, and the link speeds with `ethtool`"),

@@ -10,6 +10,7 @@ use client_admin::admin::state::{is_new, is_up};
 use client_backup::{BackupId, Error};
 use client_control::control::{ControlClient, ControlConfig, ViewReceiver};
 use proto_cluster::cluster::{BackupJob, ClusterView, JobReport, JobStep, short_id};
+use proto_placement::verdict::judge;
 use rustix::process::{getpriority_process, setpriority_process};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
@@ -21,7 +22,7 @@ use super::BackupHost;
 use super::attempt::{Attempt, Context};
 use super::decide::{self, Hold};
 
-/// The interval between checks for jobs whose gateway has gone down.
+/// The interval between checks for jobs whose gateway is down or cut off.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Added to the nice value of the jobs' threads, so that they yield to the volumes' threads.
 const NICENESS: i32 = 5;
@@ -90,12 +91,11 @@ impl Runner {
                 }
                 !task.is_finished()
             });
-            let mut down = Vec::new();
-            if Instant::now() >= next_review {
-                down = self.down_gateways(&view).await;
+            let is_review = Instant::now() >= next_review;
+            if is_review {
                 next_review = Instant::now() + REVIEW_INTERVAL;
             }
-            for job in self.startable(&view, |gateway| down.iter().any(|it| it == gateway)) {
+            for job in self.jobs_to_start(&view, is_review).await {
                 self.start(job.clone()).await;
             }
             tokio::select! {
@@ -121,25 +121,31 @@ impl Runner {
         )
     }
 
-    /// The gateways that have jobs and are down. Asks the leader only if this gateway could take
-    /// over a job.
-    async fn down_gateways(&self, view: &ClusterView) -> Vec<String> {
-        let mut others: Vec<String> = self
-            .startable(view, |_| true)
-            .iter()
-            .filter_map(|job| job.gateway.clone())
-            .collect();
-        others.retain(|gateway| *gateway != self.host.gateway);
-        if others.is_empty() {
-            return others;
+    /// A review adds the jobs of the gateways that are down or cut off. The leader is asked only if
+    /// this gateway could start a job.
+    async fn jobs_to_start<'a>(
+        &self,
+        view: &'a ClusterView,
+        is_review: bool,
+    ) -> Vec<&'a BackupJob> {
+        if self.startable(view, |_| is_review).is_empty() {
+            return Vec::new();
         }
-        let status = self.host.control.status(false).await;
-        others.retain(|gateway| {
-            status
-                .as_ref()
-                .is_ok_and(|status| !is_new(status) && !is_up(status, gateway))
+        let Ok(status) = self.host.control.status(false).await else {
+            return Vec::new();
+        };
+        let own = &self.host.gateway;
+        let verdicts = judge(&status.view, &status.network);
+        let mut jobs = self.startable(view, |runner| {
+            is_review
+                && (!is_new(&status) && !is_up(&status, runner)
+                    || decide::replaces_runner(view, &verdicts, own, runner))
         });
-        others
+        jobs.retain(|job| {
+            job.gateway.as_ref() == Some(own)
+                || !decide::has_better_runner(view, &verdicts, own, job, |it| is_up(&status, it))
+        });
+        jobs
     }
 
     async fn start(&mut self, mut job: BackupJob) {

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use cli::load::{INITIATOR, Load, LoadSpec, Mix};
+use cli::load::{Load, LoadSpec};
 
 use super::*;
 
@@ -60,9 +60,8 @@ impl Servers {
         let portal = SocketAddr::from(([10, 0, 0, 1], 3260));
         let spec = LoadSpec {
             depth: 2,
-            mix: Mix::default(),
             patience: 2 * WAIT_TIMEOUT,
-            ..LoadSpec::new(portal, "iqn.2026-11.io.md99:db".to_owned(), 0)
+            ..LoadSpec::new(portal, "iqn.2026-11.io.md99:db", 0)
         };
         Load::start(spec).await.unwrap()
     }
@@ -118,21 +117,21 @@ fn a_hand_over_to_a_gateway_whose_portal_is_closed_is_undone() {
     runtime.block_on(finish(load));
 }
 
-/// Impairs what server3 receives while `db` is written. That must be one finding with one of the
-/// `codes`, which does not change, and new replicas must avoid server3.
-fn is_named_and_avoided(impair: impl Fn(&Servers), codes: &[&str]) {
+/// Impairs what server3 receives. That must be one finding, which does not change once both of its
+/// links are known, and new replicas must avoid server3.
+fn is_named_and_avoided(impair: impl Fn(&Servers), code: &str) {
     let Some(servers) = Servers::up() else { return };
     servers.create_db();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let load = runtime.block_on(servers.load_db());
     impair(&servers);
+    servers.wait_finding(1, &["server3".to_owned()]);
+    // A link without traffic of its own is measured only while no queue is in the way.
+    runtime.block_on(finish(load));
     let links = "the links of server3 to server1 and server2";
     servers.wait_finding(1, &[links.to_owned()]);
     let first = servers.findings();
-    assert!(
-        first.len() == 1 && codes.iter().any(|code| first[0]["code"] == *code),
-        "{first:?}"
-    );
+    assert!(first.len() == 1 && first[0]["code"] == code, "{first:?}");
     for _ in 0..20 {
         std::thread::sleep(STATUS_PAUSE);
         assert_eq!(servers.findings(), first);
@@ -143,7 +142,6 @@ fn is_named_and_avoided(impair: impl Fn(&Servers), codes: &[&str]) {
         "cluster create-volume new --size 8M --stripes 3 --replicas 2 >/dev/null; cluster show-volume new",
     );
     assert!(!shown.contains("server3"), "{shown}");
-    runtime.block_on(finish(load));
     servers.mend();
     servers.hosts.run("client", "tc qdisc del dev v3 root");
     servers.wait_healthy();
@@ -155,7 +153,7 @@ fn a_link_of_ten_megabits_is_named_and_avoided() {
     let limit = "tc qdisc add dev v3 root tbf rate 10mbit burst 32k latency 100ms";
     is_named_and_avoided(
         |servers| drop(servers.hosts.ok("client", limit)),
-        &["link-slow"],
+        "link-slow",
     );
 }
 
@@ -167,5 +165,5 @@ fn a_link_that_loses_a_twentieth_of_its_packets_is_named_and_avoided() {
             servers.drop_packets(from, 3, "numgen random mod 20 == 0");
         }
     };
-    is_named_and_avoided(lose, &["packet-loss"]);
+    is_named_and_avoided(lose, "packet-loss");
 }
