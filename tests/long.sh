@@ -168,7 +168,7 @@ long_test() {
         power-cuts) can_cut_power "$1" && step "$1" with_program tests/vm/power-cuts --cuts 20 ;;
         power-cuts-lvm) can_boot_debian "$1" && step "$1" with_program tests/vm/power-cuts --cuts 10 --pools lvm ;;
         blackbox) can_run_blackbox "$1" && step "$1" blackbox ;;
-        network) can "$1" root ip nft && step "$1" network ;;
+        network) can "$1" root ip nft tc qemu-iscsi && step "$1" network ;;
         chaos) can "$1" root ip nft && step "$1" with_program tests/chaos --minutes 20 --seed $RANDOM ;;
         soak) can "$1" qemu-iscsi jq && step "$1" with_program tests/soak ;;
         simulation)

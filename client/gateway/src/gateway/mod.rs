@@ -313,6 +313,10 @@ async fn serve(
     let prober = proto_probe::Prober::new(principal.clone(), {
         let shared = shared.clone();
         move || shared.views.get().map(ViewReceiver::borrow)
+    })
+    .reporting_use({
+        let shared = shared.clone();
+        move || owner::volumes_in_use(&shared)
     });
     let routes = Routes::new(Enrol::server(tls.clone(), principal))
         .add_service(GatewayServer::new(service::Service::new(shared.clone())))

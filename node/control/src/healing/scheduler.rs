@@ -77,12 +77,14 @@ impl Scheduler {
             .jobs
             .iter()
             .any(|job| job.goal == Goal::Rebalance);
-        let moves = if has_rebalance {
+        let mut moves = if has_rebalance {
             rebalance::plan(cluster.view, LOOKAHEAD)
         } else {
             Vec::new()
         };
         tidy(cluster.view, moves.is_empty(), &mut out);
+        // The job waits rather than move a replica behind worse links.
+        moves.retain(|it| cluster.verdicts.node(it.to.0) <= cluster.verdicts.node(it.from.node));
         let in_progress =
             mirrors(cluster.view).filter(|(_, mirror)| mirror.healing.change.is_some());
         let mut changing: Vec<&VolumeInfo> = in_progress.map(|(volume, _)| volume).collect();
