@@ -141,7 +141,8 @@ pub fn of_job(status: &ClusterStatus, cluster: &ObservedCluster, job: &Job) -> P
             let found = view
                 .volume(planned.volume)
                 .and_then(|volume| Some((volume, volume.mirror(planned.mirror)?)));
-            let has_target = cluster.takes_replicas(planned.to.0);
+            let has_target = cluster.takes_replicas(planned.to.0)
+                && cluster.verdicts.node(planned.to.0) <= cluster.verdicts.node(planned.from.node);
             parts.extend(found.map(|(volume, mirror)| {
                 (volume, mirror.size, waiting(volume, mirror, has_target))
             }));
