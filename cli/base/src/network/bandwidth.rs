@@ -7,8 +7,8 @@ use super::result::Answer;
 
 /// A link lags if the fastest link carries this many times as much. Ethernet's speeds differ by ten.
 const FACTOR: u64 = 8;
-/// A lagging link is a fault below 200 Mbit/s. Above that, the hardware or a busy host may explain
-/// it.
+/// A lagging link is a fault below 200 Mbit/s. Above that, its hardware or a busy host may be the
+/// whole explanation.
 const FAULT_BELOW_BYTES_PER_SECOND: u64 = 25_000_000;
 
 /// A link whose bandwidth is far below the best.

@@ -88,7 +88,7 @@ fn a_volume_stays_readable_and_in_place_when_a_replicas_host_is_firewalled() {
         &servers.ok(1, "! cluster export-volume db --gateway server3-gw 2>&1"),
         &["no other host can connect to server3"],
     );
-    // The in-sync set shrinks only once the leader has given up on a hand-over.
+    // The in-sync set shrinks only once the leader no longer waits for a hand-over.
     wait_until("a read through server1", || {
         servers.qemu_io("read -P 7 0 4k")
     });

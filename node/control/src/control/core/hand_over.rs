@@ -261,7 +261,10 @@ impl ControlCore {
                 self.hand_overs.started.remove(&id);
             }
             let barred = self.hand_overs.barred.get(&id);
-            if barred.is_some_and(|(at, _)| now.boot_ms >= at + FOLLOW_WITHIN_MS) {
+            // An owner on trial is well connected too, but the fault may still be there.
+            if barred.is_some_and(|(at, _)| now.boot_ms >= at + FOLLOW_WITHIN_MS)
+                && !self.hand_overs.trials.contains_key(&id)
+            {
                 self.hand_overs.barred.remove(&id);
             }
             return false;
