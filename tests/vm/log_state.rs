@@ -1,5 +1,5 @@
 //! Reads from a machine's disk images which parts of the write log are in use, so that a run shows
-//! what its cuts have tested. `docs/design/write-log.md` has the format.
+//! what its cuts have tested. `docs/design/on-disk-format.md` has the format.
 
 use std::collections::BTreeSet;
 use std::fs::File;
