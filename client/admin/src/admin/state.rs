@@ -6,7 +6,7 @@ use proto_base::id::{NodeId, ReplicaId};
 use proto_base::pool::LVM_KIND;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
-pub use proto_placement::stops::{SILENT_AFTER_MS, is_gateway_up as is_up};
+pub use proto_placement::stops::SILENT_AFTER_MS;
 
 use super::{ErrorKind, Result};
 
@@ -114,6 +114,11 @@ pub fn is_new(status: &ClusterStatus) -> bool {
         .leader_since_unix_ms
         .map_or(0, |since| status.now_unix_ms.saturating_sub(since));
     led_ms < SILENT_AFTER_MS
+}
+
+/// Whether the leader has heard from the gateway recently.
+pub fn is_up(status: &ClusterStatus, name: &str) -> bool {
+    proto_placement::stops::is_gateway_up(status, name)
 }
 
 /// Whether the gateway is up, or the leader cannot tell yet.
