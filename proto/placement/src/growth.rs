@@ -16,6 +16,7 @@ use crate::layout::{Layout, Spot, projected};
 use crate::observed::ObservedCluster;
 use crate::rooms::{Rooms, unreserved_rooms};
 use crate::shortage::{Shortage, trash_in_pool, with_empty_trash};
+use crate::verdict::Verdicts;
 
 /// The search takes back at most this many moves, and then reports that it found no placement.
 const MAX_BACKTRACKS: usize = 64;
@@ -74,6 +75,15 @@ impl<'a> GrowthRoom<'a> {
             layout,
             rooms: unreserved_rooms(view, others.into_iter()),
             claims,
+        }
+    }
+
+    /// Makes the moves avoid the hosts whose links are at fault.
+    #[must_use]
+    pub fn heeding(self, verdicts: &Verdicts) -> Self {
+        Self {
+            layout: self.layout.heeding(verdicts),
+            ..self
         }
     }
 
@@ -377,7 +387,7 @@ pub fn plan(
         return Ok(GrowthPlan::AfterMoves(volume.resize.moves().to_vec()));
     }
     let view = cluster.view;
-    let room = GrowthRoom::new(view, Some(volume.id));
+    let room = GrowthRoom::new(view, Some(volume.id)).heeding(&cluster.verdicts);
     let is_usable = |node: NodeId, _: &str| cluster.takes_replicas(node);
     let growth = room.growth(volume, size).using(&is_usable);
     let Some(lack) = growth.lack() else {

@@ -73,7 +73,9 @@ impl Resizes {
                 wanted,
                 stalled_ms: now_ms - since,
             };
-            let room = room.get_or_insert_with(|| GrowthRoom::new(cluster.view, None));
+            let room = room.get_or_insert_with(|| {
+                GrowthRoom::new(cluster.view, None).heeding(&cluster.verdicts)
+            });
             match request.judge(room, avoided) {
                 Verdict::OnPlan => {
                     self.on_plan.insert(volume.id);

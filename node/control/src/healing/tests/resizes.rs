@@ -4,6 +4,7 @@ use node_metadata::state::api_tokens::ApiTokenCommand;
 use node_metadata::state::membership::MembershipCommand;
 use node_metadata::state::resize::ResizeCommand;
 use node_metadata::state::snapshots::{SnapshotCommand, Stamp};
+use proto_cluster::network::{BrokenLink, LinkFault, Port};
 use proto_placement::growth::{self, GrowthPlan, IfFull};
 
 use super::*;
@@ -492,4 +493,25 @@ fn provisioner_purges_only_for_its_own_volume_and_within_its_quota() {
     };
     assert!(may(tank, 8 * MIB));
     assert!(!may(tank, 9 * MIB) && !may(other, 2 * MIB));
+}
+
+#[test]
+fn a_move_for_a_resize_avoids_a_node_with_slow_links() {
+    for (slow, other) in [(2, 3), (3, 2)] {
+        let mut rig = Rig::tight(4);
+        let volume = rig.create("tank", 1, 1, 1);
+        for node in [2, 3] {
+            rig.set_pools(node, &[16]);
+        }
+        let to_slow_node = |from| BrokenLink {
+            from: Principal::Node(NodeId(from)),
+            to: Principal::Node(NodeId(slow)),
+            port: Port::Data,
+            fault: LinkFault::Slow,
+        };
+        rig.network.slow = [1, 4].map(to_slow_node).into();
+        rig.resize(volume, 8);
+        rig.run_resizes(30);
+        assert_eq!(rig.outcome(volume), format!("8 MiB in {other}a"));
+    }
 }
