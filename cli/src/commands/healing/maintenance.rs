@@ -79,6 +79,12 @@ pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
 
 /// The command that removes a risk, if waiting does not.
 fn next_step(loss: &Loss) -> Option<String> {
+    if let Loss::WithMaintenance { members, .. } = loss {
+        let other = members.first()?;
+        return Some(format!(
+            "finish the work on {other}, and run `cluster maintenance {other} off`"
+        ));
+    }
     let Loss::Gateways { name, obstacle, .. } = loss else {
         return None;
     };

@@ -95,6 +95,7 @@ fn inherent_risks(status: &ClusterStatus, daemon: &Daemon) -> Vec<Loss> {
     let mut best = status.clone();
     best.sessions.clear();
     best.network.broken.clear();
+    best.view.membership.shutting_down.clear();
     for member in &mut best.members {
         member.up = true;
     }

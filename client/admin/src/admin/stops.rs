@@ -24,7 +24,7 @@ impl Admin {
             let logins = self.logins(status, &all).await;
             let needs = Dependencies::of(status).without_partners_in_maintenance(view);
             let risks = |member: &NodeId| {
-                needs.losses_of_hosts(&Daemons::on_hosts_of(view, [*member]), &logins)
+                needs.losses_of_planned_stop(view, &Daemons::on_hosts_of(view, [*member]), &logins)
             };
             members.iter().map(risks).collect()
         })

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto_base::id::{NodeId, VolumeId};
 use proto_cluster::cluster::{
-    ClusterStatus, ClusterView, MirrorInfo, Reason, ReasonCode, VolumeInfo,
+    ClusterStatus, ClusterView, MirrorInfo, Principal, Reason, ReasonCode, VolumeInfo,
 };
 
 use super::failover::{is_gateway_up, ready_partner, silent};
@@ -21,7 +21,7 @@ pub struct Dependencies {
     pub voters: Vec<NodeId>,
     /// The previous voters during joint consensus, which need a quorum too.
     pub outgoing: Vec<NodeId>,
-    /// See [`ObservedCluster::up`].
+    /// See [`ObservedCluster::up`]. A member whose host shuts down does not count.
     pub up: BTreeSet<NodeId>,
     /// The pairs of members between which raft does not work, in both orders.
     pub separated: BTreeSet<(NodeId, NodeId)>,
@@ -81,13 +81,19 @@ impl Dependencies {
         let observed = ObservedCluster::of(status);
         let members = view.members.iter().map(|member| member.id);
         let needed = view.volumes.iter().filter(|volume| volume.is_needed());
+        let mut up = observed.up.clone();
+        for daemon in &view.membership.shutting_down {
+            if let Some(id) = daemon.member_id() {
+                up.remove(&id);
+            }
+        }
         Self {
             voters: members.filter(|id| view.is_voter(*id)).collect(),
             outgoing: view.membership.outgoing.clone(),
             volumes: needed
                 .map(|volume| VolumeNeeds::of(status, &observed, volume))
                 .collect(),
-            up: observed.up,
+            up,
             separated: observed.separated,
         }
     }
@@ -225,6 +231,7 @@ impl VolumeNeeds {
         let risk = volume
             .partner()
             .and_then(|name| hand_over_risk(&status.view, &status.network, volume, name));
+        let marks = &status.view.membership.shutting_down;
         let partner = volume.partner().filter(|_| is_offered).map(|name| {
             let obstacle = if volume.snapshots.restore.is_some() {
                 Some(Obstacle::LiveRestore)
@@ -233,8 +240,16 @@ impl VolumeNeeds {
                     ReasonCode::LinkBroken,
                     risk.to_string(),
                 )))
+            } else if let Err(reason) = ready_partner(status, volume) {
+                Some(Obstacle::Unready(reason))
+            } else if marks.contains(&Principal::Gateway(name.to_owned())) {
+                let cause = format!("the host of its partner {name} is shutting down");
+                Some(Obstacle::Unready(Reason::new(
+                    ReasonCode::ShuttingDown,
+                    cause,
+                )))
             } else {
-                ready_partner(status, volume).err().map(Obstacle::Unready)
+                None
             };
             path(name, obstacle)
         });

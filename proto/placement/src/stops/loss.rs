@@ -25,6 +25,11 @@ pub enum Loss {
         gateway: String,
         obstacle: Obstacle,
     },
+    /// `loss` would follow if these members stopped too. They are in maintenance, so they may.
+    WithMaintenance {
+        members: Vec<String>,
+        loss: Box<Loss>,
+    },
 }
 
 /// Why a volume does not fail over to its other gateway.
@@ -61,6 +66,7 @@ impl Loss {
         match self {
             Self::Quorum { .. } => None,
             Self::Replicas { volume, .. } | Self::Gateways { volume, .. } => Some(*volume),
+            Self::WithMaintenance { loss, .. } => loss.volume(),
         }
     }
 
@@ -69,6 +75,7 @@ impl Loss {
         match self {
             Self::Gateways { obstacle, .. } => Some(obstacle),
             Self::Quorum { .. } | Self::Replicas { .. } => None,
+            Self::WithMaintenance { loss, .. } => loss.obstacle(),
         }
     }
 
@@ -82,6 +89,7 @@ impl Loss {
                 ..
             } => format!("share {name}"),
             Self::Replicas { name, .. } | Self::Gateways { name, .. } => format!("volume {name}"),
+            Self::WithMaintenance { loss, .. } => loss.subject(),
         }
     }
 }
@@ -105,6 +113,13 @@ impl fmt::Display for Loss {
             Self::Gateways {
                 gateway, obstacle, ..
             } => write!(f, "{subject} would stop with gateway {gateway}: {obstacle}"),
+            Self::WithMaintenance { members, loss } => {
+                let members = members.join(" and ");
+                write!(
+                    f,
+                    "the maintenance of {members} may stop another host, and then {loss}"
+                )
+            }
         }
     }
 }

@@ -4,6 +4,7 @@
 //! - `dependencies`: the votes, replicas and gateways that I/O needs, and the judgement;
 //! - `failover`: whether a volume's partner can take over;
 //! - `logins`: the same judgement for the hosts that are logged in;
+//! - `maintenance`: the same again, without the other hosts that are in maintenance;
 //! - `loss`: the answer, and its wording.
 //!
 //! A status does not say which hosts are logged in, so [`what_stops`] counts every exported volume.
@@ -14,6 +15,7 @@ mod dependencies;
 mod failover;
 mod logins;
 mod loss;
+mod maintenance;
 #[cfg(test)]
 pub(crate) mod tests;
 

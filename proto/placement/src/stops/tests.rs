@@ -319,3 +319,42 @@ fn a_partner_behind_a_firewall_is_no_path() {
     assert!(said(&status, &[1]).contains("no other host can connect"));
     assert!(successors(&status, &[1]).is_empty());
 }
+
+#[test]
+fn a_planned_stop_counts_on_no_other_host_in_maintenance() {
+    let planned = |status: &ClusterStatus, host: u64| {
+        let needs = Dependencies::of(status);
+        let stopping = hosts(status, &[host]);
+        let losses = needs.losses_of_planned_stop(&status.view, &stopping, &Logins::default());
+        Vec::from_iter(losses.iter().map(Loss::to_string)).join("; ")
+    };
+    let mut three = servers(3);
+    three.view.healing.maintenance.insert(NodeId(2));
+    assert_eq!(planned(&three, 2), "");
+    assert_eq!(
+        planned(&three, 3),
+        "the maintenance of node-2 may stop another host, and then the quorum would be lost, with 1 of 3 voters left"
+    );
+    let mut five = servers(5);
+    five.view.healing.maintenance.insert(NodeId(2));
+    assert_eq!(planned(&five, 3), "");
+    five.view.volumes[0].min_in_sync = 2;
+    assert!(planned(&five, 3).contains("and then writes to volume tank would wait"));
+    assert_eq!(planned(&five, 4), "");
+}
+
+#[test]
+fn a_host_that_shuts_down_has_no_vote_and_is_no_partner() {
+    let marks = [
+        Principal::Node(NodeId(2)),
+        Principal::Gateway("gateway-2".into()),
+    ];
+    let mut three = servers(3);
+    three.view.membership.shutting_down = marks.clone().into();
+    assert_eq!(said(&three, &[2]), "");
+    assert!(said(&three, &[3]).starts_with("the quorum"));
+    let mut five = paired(5);
+    five.view.membership.shutting_down = marks.into();
+    assert!(said(&five, &[1]).ends_with("its partner gateway-2 is shutting down"));
+    assert!(successors(&five, &[1]).is_empty());
+}

@@ -315,7 +315,8 @@ fn survives(scenario: Scenario, victims: &[Victim], facts: &Facts) -> Result<(),
                 volume: name,
             });
         }
-        None => {}
+        // Only `maintenance` and the dashboard ask about a planned stop.
+        Some(Loss::WithMaintenance { .. }) | None => {}
     }
     let nodes = facts
         .daemons
