@@ -73,7 +73,7 @@ pub fn partner_moves(status: &ClusterStatus) -> Vec<PartnerMove> {
                     .is_some_and(|it| it.is_empty());
             zones.get(it.name.as_str()) != Some(&zone)
                 && is_gateway_up(status, &it.name)
-                && !view.is_gateway_in_maintenance(it)
+                && !verdicts.is_leaving(&it.name)
                 && is_ready_for_share
                 && verdicts.gateway(&it.name) <= Verdict::Slow
                 && (has_same_reach(partner, it) || are_local(partner, it))

@@ -161,15 +161,28 @@ fn most_affected<'a>(edges: &[Edge<'a>]) -> Option<(&'a str, Vec<&'a str>)> {
     Some((host, Vec::from_iter(peers)))
 }
 
-/// The verdict for each daemon that is not on a sound host.
+/// What speaks against each daemon's host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdicts(BTreeMap<Principal, Verdict>);
+pub struct Verdicts {
+    /// The daemons that are not on a sound host.
+    links: BTreeMap<Principal, Verdict>,
+    /// The gateways whose hosts are in maintenance or shut down.
+    leaving: BTreeSet<String>,
+}
 
 /// Judges every host by the [`causes`] of the faulty links.
 pub fn judge(view: &ClusterView, network: &Network) -> Verdicts {
-    let mut verdicts = BTreeMap::new();
+    let mut verdicts = Verdicts::default();
+    for gateway in &view.gateways {
+        let daemon = Principal::Gateway(gateway.name.clone());
+        if view.is_gateway_in_maintenance(gateway)
+            || view.membership.shutting_down.contains(&daemon)
+        {
+            verdicts.leaving.insert(gateway.name.clone());
+        }
+    }
     if network.faulty().next().is_none() {
-        return Verdicts(verdicts);
+        return verdicts;
     }
     let hosts = Hosts::of(view);
     for cause in causes(&hosts, network.faulty()) {
@@ -185,19 +198,22 @@ pub fn judge(view: &ClusterView, network: &Network) -> Verdicts {
         for host in blamed().filter(|host| !(is_witness_link && host.moves_data())) {
             for daemon in host.daemons.iter().map(|it| &it.daemon) {
                 if !(spares_members && daemon.member_id().is_some()) {
-                    let verdict = verdicts.entry(daemon.clone()).or_insert(Verdict::Sound);
+                    let verdict = verdicts
+                        .links
+                        .entry(daemon.clone())
+                        .or_insert(Verdict::Sound);
                     *verdict = cause.verdict().max(*verdict);
                 }
             }
         }
     }
-    Verdicts(verdicts)
+    verdicts
 }
 
 impl Verdicts {
     /// The verdict about the daemon's host.
     pub fn of(&self, daemon: &Principal) -> Verdict {
-        self.0.get(daemon).copied().unwrap_or(Verdict::Sound)
+        self.links.get(daemon).copied().unwrap_or(Verdict::Sound)
     }
 
     pub fn node(&self, id: NodeId) -> Verdict {
@@ -208,10 +224,20 @@ impl Verdicts {
         self.of(&Principal::Gateway(name.to_owned()))
     }
 
-    /// Keeps the candidates with the best verdict among them. It never empties the list.
+    /// Whether the gateway's host is in maintenance or shuts down.
+    pub fn is_leaving(&self, gateway: &str) -> bool {
+        self.leaving.contains(gateway)
+    }
+
+    /// Keeps the best candidates, and never empties the list. Only a host that is cut off is worse
+    /// than a host that is about to stop.
     pub fn keep_best_gateways(&self, names: &mut Vec<impl AsRef<str>>) {
-        let best = names.iter().map(|it| self.gateway(it.as_ref())).min();
-        names.retain(|it| Some(self.gateway(it.as_ref())) == best);
+        let rank = |name: &str| {
+            let verdict = self.gateway(name);
+            (verdict == Verdict::CutOff, self.is_leaving(name), verdict)
+        };
+        let best = names.iter().map(|it| rank(it.as_ref())).min();
+        names.retain(|it| Some(rank(it.as_ref())) == best);
     }
 
     /// The proper subsets of `nodes` on which to try a new volume first, best first. Each has room

@@ -110,3 +110,20 @@ fn new_volumes_avoid_a_slow_host_unless_that_costs_a_replica_or_a_zone() {
     }
     assert!(found.preferred_nodes(&view, &nodes, 2).is_empty());
 }
+
+#[test]
+fn a_gateway_whose_host_is_about_to_stop_is_chosen_only_over_one_that_is_cut_off() {
+    let mut view = servers(3);
+    view.healing.maintenance.insert(NodeId(1));
+    view.membership
+        .shutting_down
+        .insert(Principal::Gateway("g2".into()));
+    let best = |fault: LinkFault| {
+        let mut names = vec!["g1", "g2", "g3"];
+        judge(&view, &network(&[(1, 3, fault), (2, 3, fault)])).keep_best_gateways(&mut names);
+        names
+    };
+    assert_eq!(best(SLOW), ["g3"]);
+    assert_eq!(best(CUT), ["g1", "g2"]);
+    assert!(judge(&view, &Network::default()).is_leaving("g1"));
+}
