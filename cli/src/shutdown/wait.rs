@@ -86,7 +86,8 @@ impl Wait<'_> {
             if !status.stale {
                 had_quorum = Instant::now();
             }
-            let swaps = self.waiter.hand_overs(&status);
+            self.ask_gateways(&status.view).await;
+            let swaps = self.waiter.hand_overs(&status, &self.answers);
             if may_hand_over && !swaps.is_empty() {
                 may_hand_over = false;
                 let mut requests = Vec::new();
@@ -96,7 +97,6 @@ impl Wait<'_> {
                 join_all(requests).await;
                 continue;
             }
-            self.ask_gateways(&status.view).await;
             let holds = self.waiter.holds(&status, &self.answers);
             if holds.is_empty() {
                 return End::Free;
@@ -199,6 +199,7 @@ impl Wait<'_> {
             };
             logins.push(Login {
                 target: session.target,
+                initiator: session.initiator,
                 host,
             });
         }

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use proto_base::id::NodeId;
-use proto_cluster::cluster::{ClusterStatus, ClusterView, Principal, VolumeInfo};
+use proto_cluster::cluster::{ClusterStatus, ClusterView, Principal, Protocol, VolumeInfo};
 
-use proto_placement::stops::{self, Daemons, HandOver, is_gateway_up};
+use proto_placement::stops::{self, Daemons, Dependencies, HandOver, Logins, is_gateway_up};
 
 /// Gateways give up this much earlier than members, so that they still close their sessions.
 const CLOSE_MS: u64 = 10_000;
@@ -43,6 +43,8 @@ pub type GatewayAnswers = BTreeMap<String, GatewayAnswer>;
 pub struct Login {
     /// The IQN or the NQN.
     pub target: String,
+    /// The initiator's name, which is the same on each of its paths.
+    pub initiator: String,
     pub host: String,
 }
 
@@ -101,13 +103,12 @@ impl Waiter {
         let others = self.others(view);
         let is_joint = is_any_running(status, &others);
         let stopping = self.with_others(view);
-        let losses = stops::what_stops(status, &stopping);
+        let needs = Dependencies::of(status);
+        let mut losses = needs.losses(&stopping);
+        // A partner is of no use to a host that has no session there.
+        losses.extend(needs.losses_of_hosts(&stopping, &logins_of(status, answers)));
         let is_lost = |volume: &VolumeInfo| losses.iter().any(|loss| loss.stops(volume.id));
-        let may_run = |gateway: &str| match answers.get(gateway) {
-            Some(GatewayAnswer::Logins(_)) => true,
-            Some(GatewayAnswer::Silent) => status.stale || is_gateway_up(status, gateway),
-            Some(GatewayAnswer::Stopped) | None => false,
-        };
+        let may_run = |gateway: &str| is_possibly_up(status, answers, gateway);
 
         let mut holds = BTreeSet::new();
         for volume in view.volumes.iter().filter(|it| self.concerns(it)) {
@@ -152,7 +153,7 @@ impl Waiter {
 
     /// The volumes that the waiter hands to their partners. There are none while another host shuts
     /// down, because the partner's host may be next.
-    pub fn hand_overs(&self, status: &ClusterStatus) -> Vec<HandOver> {
+    pub fn hand_overs(&self, status: &ClusterStatus, answers: &GatewayAnswers) -> Vec<HandOver> {
         let (Self::ShareAgent(own) | Self::Gateway(own)) = self else {
             return Vec::new();
         };
@@ -160,10 +161,21 @@ impl Waiter {
         if is_any_running(status, &self.others(view)) {
             return Vec::new();
         }
-        let mut swaps = stops::hand_overs(status, &self.with_others(view));
+        let stopping = self.with_others(view);
+        let needs = Dependencies::of(status);
+        let losses = needs.losses_of_hosts(&stopping, &logins_of(status, answers));
+        // An NVMe partner forwards nothing, so a host without a path to it would stall at once.
+        let strands_host = |volume: &VolumeInfo| {
+            volume.protocol() == Protocol::Nvme
+                && losses
+                    .iter()
+                    .any(|loss| loss.stops(volume.id) && loss.is_missing_path())
+        };
+        let mut swaps = needs.hand_overs(&stopping);
         swaps.retain(|swap| {
-            let is_concerned = view.volume(swap.volume).is_some_and(|it| self.concerns(it));
-            swap.owner == *own && swap.hosts_follow && is_concerned
+            let volume = view.volume(swap.volume);
+            let may_move = volume.is_some_and(|it| self.concerns(it) && !strands_host(it));
+            swap.owner == *own && swap.hosts_follow && may_move
         });
         swaps
     }
@@ -202,6 +214,42 @@ impl Waiter {
         }
         all
     }
+}
+
+fn is_possibly_up(status: &ClusterStatus, answers: &GatewayAnswers, gateway: &str) -> bool {
+    match answers.get(gateway) {
+        Some(GatewayAnswer::Logins(_)) => true,
+        Some(GatewayAnswer::Silent) => status.stale || is_gateway_up(status, gateway),
+        Some(GatewayAnswer::Stopped) | None => false,
+    }
+}
+
+/// The logins to the volumes that have a partner.
+fn logins_of(status: &ClusterStatus, answers: &GatewayAnswers) -> Logins {
+    let view = &status.view;
+    let mut all = Logins::default();
+    let mut targets = BTreeMap::new();
+    for volume in view.volumes.iter().filter(|it| it.partner().is_some()) {
+        targets.insert(view.target_name(volume).to_ascii_lowercase(), volume.id);
+    }
+    for (gateway, answer) in answers {
+        let GatewayAnswer::Logins(logins) = answer else {
+            if is_possibly_up(status, answers, gateway) {
+                all.unlisted.insert(gateway.clone());
+            }
+            continue;
+        };
+        for login in logins {
+            if let Some(volume) = targets.get(&login.target.to_ascii_lowercase()) {
+                all.listed.insert(stops::Login {
+                    volume: *volume,
+                    gateway: gateway.clone(),
+                    initiator: login.initiator.clone(),
+                });
+            }
+        }
+    }
+    all
 }
 
 fn is_any_running(status: &ClusterStatus, daemons: &[&Principal]) -> bool {

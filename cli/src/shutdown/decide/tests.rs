@@ -81,9 +81,18 @@ fn one_login(status: &ClusterStatus) -> GatewayAnswers {
     let mut answers: GatewayAnswers = status.view.gateways.iter().map(idle).collect();
     let login = Login {
         target: status.view.target_name(&status.view.volumes[0]),
+        initiator: "guest".into(),
         host: "client".into(),
     };
     answers.insert(gateway(1), GatewayAnswer::Logins(vec![login]));
+    answers
+}
+
+/// The host is logged in at the second gateway too.
+fn two_paths(status: &ClusterStatus) -> GatewayAnswers {
+    let mut answers = one_login(status);
+    let logins = answers[&gateway(1)].clone();
+    answers.insert(gateway(2), logins);
     answers
 }
 
@@ -155,6 +164,7 @@ impl Site {
             {
                 logins.push(Login {
                     target: status.view.target_name(volume),
+                    initiator: host.to_string(),
                     host: host.to_string(),
                 });
             }
@@ -235,12 +245,28 @@ fn in_every_order_the_guests_and_then_the_gateways_finish_before_the_nodes_that_
 fn one_server_with_a_partner_hands_over_and_does_not_wait() {
     let mut status = paired(3);
     mark(&mut status, 1);
-    let mut answers = one_login(&status);
+    let mut answers = two_paths(&status);
     let waiter = Waiter::Gateway(gateway(1));
-    assert_eq!(waiter.hand_overs(&status)[0].partner, gateway(2));
+    assert_eq!(waiter.hand_overs(&status, &answers)[0].partner, gateway(2));
     assert_eq!(said(&waiter, &status, &answers), "");
     answers.insert(gateway(1), GatewayAnswer::Stopped);
     assert_eq!(said(&Waiter::Member(NodeId(1)), &status, &answers), "");
+}
+
+#[test]
+fn a_gateway_waits_for_a_host_that_has_no_path_to_the_partner() {
+    let mut status = paired(3);
+    mark(&mut status, 1);
+    let answers = one_login(&status);
+    let waiter = Waiter::Gateway(gateway(1));
+    assert_eq!(
+        said(&waiter, &status, &answers),
+        "client is logged in to volume tank"
+    );
+    assert_eq!(waiter.hand_overs(&status, &answers).len(), 1);
+    status.view.volumes[0].options.protocol = Protocol::Nvme;
+    assert_eq!(waiter.hand_overs(&status, &one_login(&status)), []);
+    assert_eq!(waiter.hand_overs(&status, &two_paths(&status)).len(), 1);
 }
 
 #[test]
@@ -258,11 +284,11 @@ fn a_host_whose_stop_is_safe_waits_while_another_one_shuts_down() {
     let mut status = paired(5);
     mark(&mut status, 1);
     mark(&mut status, 5);
-    let answers = one_login(&status);
+    let answers = two_paths(&status);
     for host in [1, 5] {
         let waiter = Waiter::Gateway(gateway(host));
         assert_eq!(waiter.holds(&status, &answers).len(), 1);
-        assert_eq!(waiter.hand_overs(&status), []);
+        assert_eq!(waiter.hand_overs(&status, &answers), []);
     }
     // The mark of a host that is off delays nothing.
     status.members[4].up = false;

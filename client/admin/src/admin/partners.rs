@@ -3,7 +3,7 @@
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::Protocol;
 use proto_placement::pairs::{PartnerMove, partner_moves};
-use proto_placement::stops::{Daemons, Dependencies, Loss, Obstacle};
+use proto_placement::stops::{Daemons, Dependencies};
 
 use super::{
     Admin, Event, ExportVolume, GatewayRequest, Notice, Operation, PartnerRequest, Result, Warning,
@@ -24,15 +24,11 @@ impl Admin {
             let risks = self.stop_risks(&status, &member).await.concat();
             // An NVMe partner forwards nothing, so a host without a path to it would stall at once.
             let strands_host = |id: VolumeId| {
-                let lacks_path = |loss: &Loss| {
-                    matches!(
-                        loss.obstacle(),
-                        Some(Obstacle::NoPath { .. } | Obstacle::Unlisted(_))
-                    )
-                };
                 view.volume(id)
                     .is_some_and(|it| it.protocol() == Protocol::Nvme)
-                    && risks.iter().any(|loss| loss.stops(id) && lacks_path(loss))
+                    && risks
+                        .iter()
+                        .any(|loss| loss.stops(id) && loss.is_missing_path())
             };
             let mut outcome = Ok(());
             for swap in needs.hand_overs(&Daemons::on_hosts_of(view, member)) {

@@ -79,6 +79,14 @@ impl Loss {
         }
     }
 
+    /// Whether the volume keeps a gateway, but a host may have no session there.
+    pub fn is_missing_path(&self) -> bool {
+        matches!(
+            self.obstacle(),
+            Some(Obstacle::NoPath { .. } | Obstacle::Unlisted(_))
+        )
+    }
+
     /// What would stop, such as `the quorum` or `volume tank`.
     pub fn subject(&self) -> String {
         match self {
