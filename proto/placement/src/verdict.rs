@@ -255,15 +255,20 @@ impl Verdicts {
             };
             (0..nodes.len()).filter(is_first).take(replicas).count()
         };
-        let up_to = |worst| {
-            let kept = nodes.iter().copied().filter(|it| self.node(*it) <= worst);
-            kept.collect::<Vec<NodeId>>()
-        };
-        let mut sets = Vec::from([Verdict::Sound, Verdict::Slow, Verdict::LinkBroken].map(up_to));
-        sets.dedup();
-        sets.retain(|set| {
-            (replicas..nodes.len()).contains(&set.len()) && spread(set) == spread(nodes)
-        });
+        let mut sets = Vec::new();
+        for uses_maintenance in [false, true] {
+            for worst in [Verdict::Sound, Verdict::Slow, Verdict::LinkBroken] {
+                let mut set = nodes.to_vec();
+                set.retain(|it| self.node(*it) <= worst);
+                set.retain(|it| uses_maintenance || !view.healing.maintenance.contains(it));
+                if (replicas..nodes.len()).contains(&set.len())
+                    && spread(&set) == spread(nodes)
+                    && !sets.contains(&set)
+                {
+                    sets.push(set);
+                }
+            }
+        }
         sets
     }
 }

@@ -127,3 +127,13 @@ fn a_gateway_whose_host_is_about_to_stop_is_chosen_only_over_one_that_is_cut_off
     assert_eq!(best(CUT), ["g1", "g2"]);
     assert!(judge(&view, &Network::default()).is_leaving("g1"));
 }
+
+#[test]
+fn new_volumes_avoid_a_node_in_maintenance_unless_that_costs_a_replica() {
+    let mut view = servers(3);
+    view.healing.maintenance.insert(NodeId(1));
+    let found = judge(&view, &Network::default());
+    let nodes = [1, 2, 3].map(NodeId);
+    assert_eq!(found.preferred_nodes(&view, &nodes, 2), [&nodes[1..]]);
+    assert!(found.preferred_nodes(&view, &nodes, 3).is_empty());
+}
