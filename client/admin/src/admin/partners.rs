@@ -1,14 +1,21 @@
 //! Changes the roles of many volumes' gateways: before a host stops, and to spread them over zones.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use proto_base::id::VolumeId;
-use proto_cluster::cluster::Protocol;
+use proto_cluster::cluster::{ClusterView, Protocol, Reach};
 use proto_placement::pairs::{PartnerMove, partner_moves};
-use proto_placement::stops::{Daemons, Dependencies};
+use proto_placement::stops::{Daemons, Dependencies, HandOver, Logins};
+use tokio::net::TcpStream;
 
 use super::{
-    Admin, Event, ExportVolume, GatewayRequest, Notice, Operation, PartnerRequest, Result, Warning,
-    state,
+    Admin, ErrorKind, Event, ExportVolume, GatewayRequest, Notice, Operation, PartnerRequest,
+    Result, Warning, state,
 };
+
+/// Timeout for a connection to a portal. It allows for one lost packet.
+const PORTAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[doc(hidden)]
 impl Admin {
@@ -30,10 +37,30 @@ impl Admin {
                         .iter()
                         .any(|loss| loss.stops(id) && loss.is_missing_path())
             };
-            let mut outcome = Ok(());
-            for swap in needs.hand_overs(&Daemons::on_hosts_of(view, member)) {
+            let mut outcome: Result = Ok(());
+            let stopping = Daemons::on_hosts_of(view, member);
+            let logins = self.logins(&status, &stopping).await;
+            let mut tested = BTreeMap::<[String; 2], bool>::new();
+            for swap in needs.hand_overs(&stopping) {
                 if !swap.hosts_follow || strands_host(swap.volume) {
                     continue;
+                }
+                if let Some(portals) = portals_to_test(view, &logins, &swap) {
+                    let is_closed = match tested.get(&portals).copied() {
+                        Some(known) => known,
+                        None => is_only_partner_closed(&portals).await,
+                    };
+                    tested.insert(portals.clone(), is_closed);
+                    if is_closed {
+                        let message = format!(
+                            "volume {} stays on {}: this host cannot connect to its partner's portal {}",
+                            swap.name, swap.owner, portals[1]
+                        );
+                        let error = ErrorKind::Unavailable.error(message);
+                        outcome = outcome
+                            .and(Err(error.next("check the firewall of that portal's host")));
+                        continue;
+                    }
                 }
                 let request = GatewayRequest {
                     owner: Some(swap.partner.clone()),
@@ -105,5 +132,59 @@ impl Admin {
         self.export_volume(request).await?;
         self.emit(Event::Notice(notice));
         Ok(true)
+    }
+}
+
+/// The owner's and the partner's portal, unless a login shows that the partner's is open. The
+/// daemons probe no portal. A share and a loopback portal cannot be tested from here.
+fn portals_to_test(view: &ClusterView, logins: &Logins, swap: &HandOver) -> Option<[String; 2]> {
+    if logins
+        .listed
+        .iter()
+        .any(|it| it.volume == swap.volume && it.gateway == swap.partner)
+    {
+        return None;
+    }
+    let volume = view.volume(swap.volume).filter(|it| it.share().is_none())?;
+    let portal = |name: &str| {
+        let gateway = view
+            .gateway(name)
+            .filter(|it| it.reach() == Reach::Network)?;
+        gateway.portal_for(volume.protocol()).map(str::to_owned)
+    };
+    Some([portal(&swap.owner)?, portal(&swap.partner)?])
+}
+
+/// A host that reaches neither portal is outside the initiators' network, and so proves nothing.
+async fn is_only_partner_closed([owner, partner]: &[String; 2]) -> bool {
+    !is_open(partner).await && is_open(owner).await
+}
+
+async fn is_open(portal: &str) -> bool {
+    let connected = tokio::time::timeout(PORTAL_TIMEOUT, TcpStream::connect(portal)).await;
+    matches!(connected, Ok(Ok(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_closed_portal_counts_only_if_the_owners_is_open() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let open = listener.local_addr().unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let closed = socket.local_addr().unwrap();
+        for (portals, expected) in [
+            ([open, closed], true),
+            ([open, open], false),
+            ([closed, closed], false),
+        ] {
+            let portals = portals.map(|it| it.to_string());
+            assert_eq!(is_only_partner_closed(&portals).await, expected);
+        }
     }
 }

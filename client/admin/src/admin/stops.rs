@@ -31,7 +31,7 @@ impl Admin {
     }
 
     /// Asks each running gateway of the disks that `stopping` serves for its sessions.
-    async fn logins(&self, status: &ClusterStatus, stopping: &Daemons) -> Logins {
+    pub(super) async fn logins(&self, status: &ClusterStatus, stopping: &Daemons) -> Logins {
         let view = &status.view;
         let mut targets = BTreeMap::new();
         let mut names = BTreeSet::new();
