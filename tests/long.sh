@@ -132,8 +132,8 @@ long_test() {
             can_boot_debian "$1" jq && step "$1" with_program "tests/vm/$1"
             ;;
         bootstrap | shutdown)
-            provide zstd:zstd
-            can_boot_debian "$1" zstd && step "$1" with_program "tests/vm/$1"
+            provide zstd:zstd faketime:faketime
+            can_boot_debian "$1" zstd faketime && step "$1" with_program "tests/vm/$1"
             ;;
         recovery)
             provide_s3_servers

@@ -304,8 +304,8 @@ run_machine() {
 
 # start_machine LABEL SECONDS
 start_machine() {
-    if [ ! -e machine.disk ]; then
-        create "machine-$HOSTNAME"
+    if [ ! -s machine.disk ]; then
+        create "machine-$HOSTNAME" --if-not-exists
         connect "machine-$HOSTNAME" >machine.disk
     fi
     await test -b "$(<machine.disk)"
