@@ -123,7 +123,9 @@ start_pod() {
 }
 
 has_all_paths() {
-    [ "$(cat /sys/class/iscsi_session/*/state | grep -cx LOGGED_IN)" = 3 ] &&
+    local sessions=3
+    [ ! -s machine.disk ] || sessions=4
+    [ "$(cat /sys/class/iscsi_session/*/state | grep -cx LOGGED_IN)" = $sessions ] &&
         [ "$(cat /sys/class/nvme/*/nvme*/queue/io_timeout | xargs)" = "$NVME_TIMEOUT_MS $NVME_TIMEOUT_MS" ]
 }
 
