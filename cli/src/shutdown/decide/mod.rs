@@ -219,9 +219,18 @@ impl Waiter {
 fn is_possibly_up(status: &ClusterStatus, answers: &GatewayAnswers, gateway: &str) -> bool {
     match answers.get(gateway) {
         Some(GatewayAnswer::Logins(_)) => true,
-        Some(GatewayAnswer::Silent) => status.stale || is_gateway_up(status, gateway),
+        Some(GatewayAnswer::Silent) if status.stale => !has_left(&status.view, gateway),
+        Some(GatewayAnswer::Silent) => is_gateway_up(status, gateway),
         Some(GatewayAnswer::Stopped) | None => false,
     }
+}
+
+/// Whether the gateway's host shuts down, and its volumes are closed. The last host to stop finds the
+/// others powered off, and has no leader to tell it so.
+fn has_left(view: &ClusterView, gateway: &str) -> bool {
+    let daemon = Principal::Gateway(gateway.to_owned());
+    let is_open = |volume: &VolumeInfo| volume.session.owner() == Some(gateway);
+    view.membership.shutting_down.contains(&daemon) && !view.volumes.iter().any(is_open)
 }
 
 /// The logins to the volumes that have a partner.

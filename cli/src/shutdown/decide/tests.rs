@@ -312,6 +312,31 @@ fn a_silent_gateway_counts_until_the_leader_misses_it_too() {
 }
 
 #[test]
+fn the_last_node_does_not_wait_for_hosts_that_are_off() {
+    let mut status = servers(3);
+    for host in 1..=3 {
+        mark(&mut status, host);
+    }
+    status.stale = true;
+    let answers = [
+        (gateway(1), GatewayAnswer::Silent),
+        (gateway(2), GatewayAnswer::Silent),
+        (gateway(3), GatewayAnswer::Stopped),
+    ]
+    .into();
+    let waiter = Waiter::Member(NodeId(3));
+    assert_eq!(
+        said(&waiter, &status, &answers),
+        "gateway-1 does not list its sessions; gateway-1 has not closed its volumes"
+    );
+    status.view.volumes[0].session.state = SessionState::Closed {
+        gateway: gateway(1),
+        clean: true,
+    };
+    assert_eq!(said(&waiter, &status, &answers), "");
+}
+
+#[test]
 fn the_share_agent_waits_only_for_the_clients_of_its_own_shares() {
     let mut status = servers(3);
     mark(&mut status, 1);
