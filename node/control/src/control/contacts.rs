@@ -126,6 +126,13 @@ impl Contacts {
         self.peers.get(&id).is_some_and(|peer| peer.is_up)
     }
 
+    /// Whether the peer's stream ended before `since`. A leader whose process has ended is replaced
+    /// sooner than its silence would mark it as down.
+    pub fn has_left_before(&self, id: u64, since: BootMs) -> bool {
+        let has_left = |peer: &Contact| peer.steady_since.is_none() && peer.heard_at < since;
+        self.peers.get(&id).is_some_and(has_left)
+    }
+
     /// When the peer last went up or down.
     pub fn changed_at(&self, id: u64) -> Option<BootMs> {
         self.peers.get(&id)?.changed_at
@@ -252,5 +259,17 @@ mod tests {
             leader.run(100, Some(MsgHeartbeatResponse), None);
             assert_eq!(leader.verdict(), (true, None), "after a later restart");
         }
+    }
+
+    #[test]
+    fn a_peer_has_left_only_if_its_stream_ended_and_it_stayed_silent() {
+        let mut contacts = Contacts::default();
+        contacts.on_message(100, 1, MessageType::MsgHeartbeat, None);
+        assert!(!contacts.has_left_before(1, 200));
+        contacts.on_disconnected(1);
+        assert!(contacts.has_left_before(1, 200));
+        contacts.on_message(300, 1, MessageType::MsgHeartbeatResponse, None);
+        contacts.on_disconnected(1);
+        assert!(!contacts.has_left_before(1, 200));
     }
 }

@@ -1348,9 +1348,11 @@ impl ControlCore {
                     software: Some(Software::current()),
                 };
             }
+            let led_since = self.leases.leading_since();
+            let has_left = led_since.is_some_and(|at| self.contacts.has_left_before(id.0, at));
             MemberStatus {
                 id,
-                up: self.is_up(id),
+                up: self.is_up(id) && !has_left,
                 since_unix_ms: self.contacts.changed_at(id.0).map(|at| now.wall(at)),
                 matched: self.raft.matched(id.0),
                 software: self.versions.member(id).cloned(),
