@@ -75,6 +75,8 @@ mutants! {
     EqualiseWithoutLock: "R4", "mirror/repair/equaliser", "a region is equalised without its lock";
     AbortAtOnce: "R4", "volume/session", "an abort is answered without waiting for the request";
     ReleasedTwice: "R4", "mirror/foreground/requests", "a read's lock is released twice";
+    OwnOvertakesShared: "R4", "link/seat", "a frame takes the link's own connection without a barrier on the shared link";
+    SharedOvertakesOwn: "R4", "link/seat", "a request takes the shared link while the link's own connection owes replies";
     SecondCopyWritten: "R4", "data/matcher", "a late copy of a relayed payload is written again";
     DirtyWithoutSync: "R5", "replica/dirty", "a region is changed when its dirty bit is written but not synced";
     FlushPastLog: "R6", "replica/log/segments", "a flush begins before the logged blocks are written in place";

@@ -32,6 +32,7 @@ checkers! {
     ReplyUnderLease: "R3: no reply is sent without a lease";
     Leases: "R3: no older lease is valid when a newer session relies on its expiry, or at a rollback (S10)";
     Answered: "R4: every request is answered once, and before its session is closed";
+    Ordered: "R4: a link's requests reach the node in their order, whichever connections carry them";
     DirtyFirst: "R5: nothing changes a region on a disk before its dirty bit is durable there";
     CleanMeansEqual: "R6: where replicas differ, the region is dirty on one of them; after healing, none differ";
     Entered: "R7: a replica that joins the in-sync set holds every acknowledged write, and flushed writes durably";

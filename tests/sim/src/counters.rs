@@ -16,6 +16,9 @@ pub struct Counters {
     /// Outages of every node whose deadlines were checked.
     pub site_outages: u64,
     pub late_copies: u64,
+    /// Requests on shared links, and the barriers behind them.
+    pub shared_requests: u64,
+    pub seat_barriers: u64,
     pub held_replies: u64,
     pub copied_bytes: u64,
     pub recomputed_checksums: u64,
@@ -99,6 +102,8 @@ impl Counters {
             (&mut self.recovers, other.recovers),
             (&mut self.site_outages, other.site_outages),
             (&mut self.late_copies, other.late_copies),
+            (&mut self.shared_requests, other.shared_requests),
+            (&mut self.seat_barriers, other.seat_barriers),
             (&mut self.held_replies, other.held_replies),
             (&mut self.copied_bytes, other.copied_bytes),
             (&mut self.recomputed_checksums, other.recomputed_checksums),

@@ -517,7 +517,12 @@ impl World {
                 }
             }
             Fault::Reset if self.model.volumes().is_empty() => return,
-            Fault::Reset => self.reset_link(gateway, node),
+            Fault::Reset => {
+                let is_shared = self.setup.shared_links && self.env.rng.chance(500);
+                if !(is_shared && self.reset_shared_link(gateway, node)) {
+                    self.reset_link(gateway, node);
+                }
+            }
             Fault::SlowHost => {
                 self.net.set_slow(n, true);
                 self.end_fault_later(n);

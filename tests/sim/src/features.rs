@@ -49,11 +49,13 @@ pub enum Feature {
     Layout7,
     /// Every replica has layout 7, and power cuts damage the metadata of one.
     DamagedMetadata,
+    /// Small requests travel on a link that the gateway's volumes share.
+    SharedLinks,
 }
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 24] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 25] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -78,6 +80,7 @@ impl Feature {
         (Self::LiveRestores, "live restores", 200),
         (Self::Layout7, "layout 7", 750),
         (Self::DamagedMetadata, "damaged metadata", 250),
+        (Self::SharedLinks, "shared links", 600),
     ];
 
     /// The feature with this name in the coverage report.
@@ -110,6 +113,7 @@ impl Feature {
             Self::LiveRestores => Some(0x11e),
             Self::Layout7 => Some(0x1a8),
             Self::DamagedMetadata => Some(0xda3),
+            Self::SharedLinks => Some(0x5ea),
             _ => None,
         }
     }
@@ -165,6 +169,7 @@ impl Feature {
             Self::LiveRestores => counters.restores > 0,
             Self::Layout7 => world.replicas.iter().any(|r| r.disk.may_have_segments()),
             Self::DamagedMetadata => counters.faults.contains_key(Fault::DamagedMetadata.name()),
+            Self::SharedLinks => counters.shared_requests > 0,
         }
     }
 }
@@ -197,6 +202,14 @@ impl Setup {
         setup
     }
 
+    #[must_use]
+    pub fn with_shared_links(self) -> Self {
+        Self {
+            shared_links: true,
+            ..self
+        }
+    }
+
     fn with_drawn_outages(mut self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x0a7u64 << 32);
         if !self.single_faults {
@@ -209,7 +222,7 @@ impl Setup {
     }
 
     /// The parameters of a fixed seed, which draws no NVMe hosts, trash, backups, live restores,
-    /// tight pools, layout 7, damaged metadata, outages or tuning, and so keeps its events.
+    /// tight pools, layout 7, damaged metadata, shared links, outages or tuning, and so keeps its events.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         Self::with_features(seed, ops, &[])
     }
@@ -227,6 +240,7 @@ impl Setup {
             (Feature::Classes, Self::with_classes),
             (Feature::LiveRestores, Self::with_restores),
             (Feature::Layout7, Self::with_layout_7),
+            (Feature::SharedLinks, Self::with_shared_links),
         ];
         for (_, add) in additions
             .into_iter()

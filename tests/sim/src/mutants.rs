@@ -453,6 +453,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::BadMapUntold => plan(&[DirtyLeft]).scripted(World::write_under_bad_map_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
         Mutant::TimeoutBeforeSupply => plan(&[Quiet]).scripted(World::relay_through_a_hung_node),
+        Mutant::OwnOvertakesShared | Mutant::SharedOvertakesOwn => plan(&[Ordered]),
         Mutant::SecondCopyWritten => plan(DIFFER).scripted(World::overwrite_before_a_second_copy),
         Mutant::FlushCountsFromHeader => {
             plan(&[Register]).scripted(World::flush_before_a_relayed_payload)
@@ -704,6 +705,7 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     {
         setup = setup.with_only_layout_7();
     }
+    setup.shared_links = plan.meant.contains(&Checker::Ordered);
     setup.tight_pools = mutant == Mutant::GrowsBeforeMoves;
     if mutant == Mutant::HoleUnconfirmed {
         setup.layout_4_nodes = 0b111;

@@ -41,6 +41,8 @@ pub struct Setup {
     pub moves: bool,
     /// The operator sets classes; see `operator::classes`.
     pub classes: bool,
+    /// Small requests may take shared links; see `gateway::shared`.
+    pub shared_links: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub single_faults: bool,
     /// The run ends with an outage of every node; see `site_outage`.
@@ -128,6 +130,7 @@ impl Setup {
             fault_every: rng.pick(&[300 * MS, SECOND, 4 * SECOND]),
             faults_at_once: rng.chance(150),
             classes: false,
+            shared_links: false,
             moves: false,
             single_faults: false,
             ends_with_outage: false,
@@ -173,6 +176,7 @@ impl Setup {
             min_in_sync: 1,
             pool_bytes: 64 << 20,
             classes: false,
+            shared_links: false,
             ops: 0,
             faults: Vec::new(),
             fault_every: SECOND,

@@ -61,6 +61,7 @@ mod resize;
 mod rolling_upgrade;
 mod servers;
 mod service;
+mod shared_links;
 mod shares;
 mod slow_link;
 mod snapshots;

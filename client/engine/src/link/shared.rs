@@ -1,99 +1,325 @@
-//! What the links of one process know together: how many they are, and whether their network is
-//! congested.
+//! Runs the shared links of a thread, and a link's stay on one. See "Shared links" in
+//! `docs/design/io-path.md`.
+//!
+//! A shared link only carries frames. Its task puts each reply into the inbox of its seat, and the
+//! volume's own task delivers it, so one volume's panic ends no other. Attaches, pings and timeouts
+//! of requests remain those of each volume's own link.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::{Rc, Weak};
+use std::task::Poll;
 
-use proto_tls::tls::Dial;
+use proto_base::id::NodeId;
+use proto_base::invariant::contain;
+use proto_frame::frame::sharing::{LAST_SEAT, split_channel, volume_for_thread};
+use proto_frame::frame::{Encoded, Header, Kind, Reply};
+use proto_frame::runtime::wakeup::{LocalNotify, when_woken};
+use proto_tls::tls::Tls;
+use rustc_hash::FxHashMap;
 
-use super::core::Network;
-use crate::clock::now_ms;
+use super::lanes::Lanes;
+use super::task::{LANES_RETRY, LinkConfig, LinkError, LinkEvents, LinkQueue, connect, serve};
+use crate::mirror::Congestion;
 
-/// With more links than this, the idle ones rest, because their pings would cost noticeable CPU
-/// time and bandwidth.
-const MAX_ALERT_LINKS: usize = 32;
-/// How long one report counts.
-const REPORT_LASTS_MS: u64 = 4_000;
-/// The most that is added to the timeout of a control request. A later lease renewal would be of
-/// little use.
-const MAX_CONTROL_GRACE_MS: u64 = 2_000;
+/// One volume has nothing to share a batch with.
+const MIN_SEATS: usize = 2;
 
-/// What a remote gateway adds to every link's timeout. Wireless and mobile links pause for seconds
-/// without warning.
-const REMOTE_GRACE_MS: u64 = 3_500;
-/// A control request on a new connection takes this many round trips: TCP, TLS, HTTP/2 and the
-/// request.
-const CONTROL_ROUND_TRIPS: u32 = 4;
-
-static BASE_GRACE_MS: AtomicU64 = AtomicU64::new(0);
-static LINKS: AtomicUsize = AtomicUsize::new(0);
-static REPORTS: Mutex<Reports> = Mutex::new(Reports {
-    full_until: 0,
-    grace_ms: 0,
-    grace_until: 0,
-});
-
-/// The worst of the recent reports.
-struct Reports {
-    full_until: u64,
-    grace_ms: u64,
-    grace_until: u64,
+thread_local! {
+    static LINKS: RefCell<Vec<Weak<SharedLink>>> = RefCell::default();
 }
 
-/// Counts one connected link while it lives.
-pub(super) struct Counted(());
-
-impl Counted {
-    pub(super) fn new() -> Self {
-        LINKS.fetch_add(1, Ordering::Relaxed);
-        Self(())
-    }
-
-    pub(super) fn may_rest(&self) -> bool {
-        LINKS.load(Ordering::Relaxed) > MAX_ALERT_LINKS
-    }
+/// What the links on one shared link have in common.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Destination {
+    /// Its volume names the node's thread.
+    config: LinkConfig,
+    addr: String,
+    is_plaintext: bool,
+    timeout_ms: u64,
 }
 
-impl Drop for Counted {
+#[derive(Clone, Debug)]
+enum State {
+    /// There are too few seats.
+    Waiting,
+    Connecting,
+    Up,
+    /// It does not reconnect. The links open another one.
+    Ended(Loss),
+}
+
+/// Why a shared link has ended.
+#[derive(Clone, Debug)]
+enum Loss {
+    Silent(u64),
+    Other(String),
+}
+
+/// What has arrived for one seat.
+#[derive(Debug, Default)]
+struct Inbox {
+    replies: RefCell<Vec<(Header, Reply)>>,
+    congestion: Cell<Option<Congestion>>,
+    wake: LocalNotify,
+}
+
+/// A connection from this thread to one thread of a node, for the small requests of several
+/// volumes.
+#[derive(Debug)]
+pub(super) struct SharedLink {
+    to: Destination,
+    queue: LinkQueue,
+    state: RefCell<State>,
+    seats: RefCell<FxHashMap<u32, Rc<Inbox>>>,
+    last_seat: Cell<u32>,
+    emptied: LocalNotify,
+}
+
+/// Holds a seat until it is dropped.
+struct Ticket {
+    link: Rc<SharedLink>,
+    number: u32,
+    inbox: Rc<Inbox>,
+}
+
+impl Drop for Ticket {
     fn drop(&mut self) {
-        LINKS.fetch_sub(1, Ordering::Relaxed);
+        let mut seats = self.link.seats.borrow_mut();
+        seats.remove(&self.number);
+        if seats.is_empty() {
+            self.link
+                .state
+                .replace(State::Ended(Loss::Other("unused".into())));
+            self.link.emptied.notify_one();
+        }
     }
 }
 
-/// Records what a link has just measured.
-pub(super) fn report(now: u64, network: Network) {
-    let mut reports = REPORTS.lock().unwrap_or_else(PoisonError::into_inner);
-    if network.full {
-        reports.full_until = now + REPORT_LASTS_MS;
+impl SharedLink {
+    /// The thread's link to `to` that has room, or else a new one.
+    fn find(to: Destination) -> Rc<Self> {
+        LINKS.with_borrow_mut(|links| {
+            links.retain(|link| link.strong_count() > 0);
+            let found = links.iter().filter_map(Weak::upgrade).find(|link| {
+                link.to == to && link.last_seat.get() < LAST_SEAT && link.loss().is_none()
+            });
+            found.unwrap_or_else(|| {
+                let link = Rc::new(Self {
+                    to,
+                    queue: LinkQueue::default(),
+                    state: State::Waiting.into(),
+                    seats: RefCell::default(),
+                    last_seat: Cell::new(0),
+                    emptied: LocalNotify::default(),
+                });
+                links.push(Rc::downgrade(&link));
+                link
+            })
+        })
     }
-    if network.grace_ms >= reports.grace_ms || now >= reports.grace_until {
-        reports.grace_ms = network.grace_ms;
-        reports.grace_until = now + REPORT_LASTS_MS;
+
+    /// Takes the next seat, and connects once there are enough.
+    fn board(self: Rc<Self>, tls: &Tls) -> Ticket {
+        let number = self.last_seat.get() + 1;
+        self.last_seat.set(number);
+        let inbox = Rc::<Inbox>::default();
+        self.seats.borrow_mut().insert(number, inbox.clone());
+        let is_waiting = matches!(*self.state.borrow(), State::Waiting);
+        if is_waiting && self.seats.borrow().len() >= MIN_SEATS {
+            self.state.replace(State::Connecting);
+            tokio::task::spawn_local(self.clone().run(tls.clone()));
+        }
+        Ticket {
+            link: self,
+            number,
+            inbox,
+        }
+    }
+
+    #[inline]
+    pub(super) fn push(&self, frame: Encoded) {
+        self.queue.push_own(frame);
+    }
+
+    fn loss(&self) -> Option<Loss> {
+        match &*self.state.borrow() {
+            State::Ended(loss) => Some(loss.clone()),
+            _ => None,
+        }
+    }
+
+    fn enter(&self, state: State) {
+        if self.loss().is_none() {
+            self.queue.up.set(matches!(state, State::Up));
+            self.state.replace(state);
+        }
+        for inbox in self.seats.borrow().values() {
+            inbox.wake.notify_one();
+        }
+    }
+
+    /// Carries frames until the connection fails or the last seat is free.
+    async fn run(self: Rc<Self>, tls: Tls) {
+        let mut carrying = pin!(self.carry(&tls));
+        let failed = poll_fn(|cx| match contain(|| carrying.as_mut().poll(cx)) {
+            Ok(Poll::Pending) => Poll::Pending,
+            Ok(Poll::Ready(Err(LinkError::Silent(ms)))) => Poll::Ready(Loss::Silent(ms)),
+            Ok(Poll::Ready(Err(error))) => Poll::Ready(Loss::Other(error.to_string())),
+            Err(panic) => Poll::Ready(Loss::Other(panic.to_string())),
+        });
+        tokio::select! {
+            biased;
+            () = self.emptied.notified() => {}
+            loss = failed => {
+                tracing::info!(node = %self.to.config.node, error = %LinkError::from(loss.clone()), "shared link lost");
+                self.enter(State::Ended(loss));
+            }
+        }
+    }
+
+    async fn carry(&self, tls: &Tls) -> Result<Infallible, LinkError> {
+        let node = self.to.config.node;
+        let connected = connect(tls, &self.to.config, &self.to.addr).await?;
+        tracing::info!(%node, "shared link connected");
+        self.enter(State::Up);
+        tokio::select! {
+            biased;
+            denied = when_woken(tls.dismissed(&connected.node)) => Err(LinkError::Dismissed(denied)),
+            failed = serve(node, (0, connected.wire), None, &self.queue, self) => failed,
+        }
     }
 }
 
-/// The worst that any link has lately measured.
-pub(super) fn network(now: u64) -> Network {
-    let reports = REPORTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let measured_ms = if now < reports.grace_until {
-        reports.grace_ms
-    } else {
-        0
-    };
-    Network {
-        full: now < reports.full_until,
-        grace_ms: BASE_GRACE_MS.load(Ordering::Relaxed) + measured_ms,
+impl LinkEvents for SharedLink {
+    fn up(&self, _: NodeId) {}
+
+    fn down(&self, _: NodeId) {}
+
+    fn replies(&self, _: NodeId, replies: &mut Vec<(Header, Reply)>) {
+        let seats = self.seats.borrow();
+        for (header, reply) in replies.drain(..) {
+            let (seat, channel) = split_channel(header.channel);
+            // A link that has failed meanwhile no longer awaits its replies.
+            if let Some(inbox) = seats.get(&seat) {
+                let header = Header { channel, ..header };
+                inbox.replies.borrow_mut().push((header, reply));
+                inbox.wake.notify_one();
+            }
+        }
+    }
+
+    fn congested(&self, _: NodeId, congestion: Congestion) {
+        for inbox in self.seats.borrow().values() {
+            inbox.congestion.set(Some(congestion));
+            inbox.wake.notify_one();
+        }
+    }
+
+    fn node_timeout_ms(&self) -> u64 {
+        self.to.timeout_ms
     }
 }
 
-/// Lengthens the timeouts of this process, which is a remote gateway.
-pub fn expect_pauses() {
-    BASE_GRACE_MS.store(REMOTE_GRACE_MS, Ordering::Relaxed);
+impl From<Loss> for LinkError {
+    fn from(loss: Loss) -> Self {
+        match loss {
+            Loss::Silent(ms) => Self::Silent(ms),
+            Loss::Other(reason) => Self::Shared(reason),
+        }
+    }
 }
 
-/// What to add to the timeout of a control request, which shares the network with the links.
-pub fn congestion_delay() -> Duration {
-    Duration::from_millis(network(now_ms()).grace_ms.min(MAX_CONTROL_GRACE_MS))
-        + Dial::round_trip() * CONTROL_ROUND_TRIPS
+/// Takes a seat whenever the link is busy with small requests. `key` names the link to the node. A
+/// shared link that fails while it owes this link a reply fails this link.
+pub(super) async fn share(
+    tls: &Tls,
+    config: &LinkConfig,
+    (key, is_plaintext): (u64, bool),
+    queue: &LinkQueue,
+    events: &dyn LinkEvents,
+) -> Result<Infallible, LinkError> {
+    loop {
+        if !queue.seat.borrow().is_wanted() {
+            queue.seat_review.notified().await;
+            continue;
+        }
+        queue.change_lanes(|lanes| lanes.announce(0));
+        queue.until(Lanes::is_settled).await;
+        let to = Destination {
+            config: LinkConfig {
+                volume: volume_for_thread(queue.node_thread.get()),
+                ..config.clone()
+            },
+            addr: queue.addr.borrow().clone(),
+            is_plaintext,
+            timeout_ms: events.node_timeout_ms(),
+        };
+        let ticket = SharedLink::find(to).board(tls);
+        queue.shared.replace(Rc::downgrade(&ticket.link));
+        let has_failed = stay(&ticket, key, queue, events).await?;
+        drop(ticket);
+        if has_failed {
+            tokio::time::sleep(LANES_RETRY).await;
+        }
+    }
+}
+
+/// Delivers a seat's replies until the link has left it. Returns whether a failure made it leave.
+async fn stay(
+    ticket: &Ticket,
+    key: u64,
+    queue: &LinkQueue,
+    events: &dyn LinkEvents,
+) -> Result<bool, LinkError> {
+    let Ticket { link, inbox, .. } = ticket;
+    let node = link.to.config.node;
+    let mut replies = Vec::new();
+    let mut is_leaving = false;
+    loop {
+        let mut loss = link.loss();
+        std::mem::swap(&mut replies, &mut *inbox.replies.borrow_mut());
+        for (header, reply) in &replies {
+            let mut seat = queue.seat.borrow_mut();
+            match (header.kind, reply) {
+                (Kind::Lane, Reply::Failed { code, .. }) => {
+                    loss = Some(Loss::Other(format!("the node refused a seat: {code:?}")));
+                }
+                (Kind::Lane, _) => {
+                    for frame in seat.on_confirmed() {
+                        queue.push_own(frame);
+                    }
+                }
+                _ => seat.on_shared_reply(),
+            }
+        }
+        replies.retain(|(header, _)| header.kind != Kind::Lane);
+        // This precedes the replies, because they may cause further requests.
+        is_leaving |= loss.is_some()
+            || !queue.seat.borrow().is_wanted()
+            || events.node_timeout_ms() != link.to.timeout_ms;
+        let has_left = is_leaving && queue.seat.borrow_mut().leave();
+        if let Some(congestion) = inbox.congestion.take() {
+            events.congested(node, congestion);
+        }
+        if !replies.is_empty() {
+            events.replies(node, &mut replies);
+            replies.clear();
+        }
+        match loss {
+            _ if has_left => return Ok(loss.is_some()),
+            Some(loss) => return Err(loss.into()),
+            None => {}
+        }
+        if link.queue.up.get() && !queue.seat.borrow().is_taken() {
+            link.push(queue.seat.borrow_mut().ask(ticket.number, key));
+        }
+        tokio::select! {
+            biased;
+            () = inbox.wake.notified() => {}
+            () = queue.seat_review.notified() => {}
+        }
+    }
 }

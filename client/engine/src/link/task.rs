@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
+use std::rc::Weak;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -13,21 +14,23 @@ use proto_base::id::{AttachId, ClusterId, NodeId, VolumeId};
 use proto_base::limits::MAX_LANES;
 use proto_frame::frame::{
     Capabilities, Code, Encoded, FrameReader, Header, Kind, PeerRole, Reply, Request,
-    recycle_checksums,
+    recycle_checksums, sharing,
 };
 use proto_frame::runtime::dial;
 use proto_frame::runtime::fairness::ByteBudget;
 use proto_frame::runtime::wakeup::{LocalNotify, when_woken};
 use proto_frame::runtime::wire::{ReceiveError, Wire};
 use proto_tls::handshake::{Connected, HandshakeError};
-use proto_tls::tls::{Denied, Expect, Tls};
+use proto_tls::tls::{Denied, Expect, Peer, Tls};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::core::{Due, Liveness, SILENT_MS};
 use super::gauge::Gauge;
 use super::lanes::Lanes;
-use super::{shared, trial};
+use super::seat::{Route, Seat};
+use super::shared::{SharedLink, share};
+use super::{process, trial};
 use crate::clock::now_ms;
 use crate::mirror::{Congestion, Reach};
 
@@ -40,13 +43,13 @@ const FIRST_RETRY: Duration = Duration::from_millis(50);
 const MAX_RETRY: Duration = Duration::from_millis(500);
 /// How often a link with several lanes checks whether they are still needed.
 const LANES_POLL: Duration = Duration::from_millis(20);
-/// The delay after a failed attempt to connect more lanes.
-const LANES_RETRY: Duration = Duration::from_secs(30);
+/// The delay after a failed attempt to connect more lanes, or a shared link.
+pub(super) const LANES_RETRY: Duration = Duration::from_secs(30);
 /// A worker that has not sent its frames after this time also delays the pings behind them.
 const LATE_JOB_MS: u64 = 100;
 
 /// The node that a link connects to, and the identity that it presents.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkConfig {
     pub node: NodeId,
     pub cluster: ClusterId,
@@ -60,10 +63,10 @@ pub struct LinkConfig {
 #[derive(Debug, Default)]
 pub struct LinkQueue {
     /// `host:port` of its data plane.
-    addr: RefCell<String>,
+    pub(super) addr: RefCell<String>,
     /// The address has changed since the last connection attempt.
     moved: Cell<bool>,
-    up: Cell<bool>,
+    pub(super) up: Cell<bool>,
     capabilities: Cell<Capabilities>,
     lanes: RefCell<Lanes>,
     /// The buffer that the heads of reads and writes share.
@@ -72,6 +75,13 @@ pub struct LinkQueue {
     wake: [LocalNotify; MAX_LANES],
     /// The link has become busy enough for more lanes.
     busy: Notify,
+    pub(super) seat: RefCell<Seat>,
+    /// The link has begun or ceased to want a seat.
+    pub(super) seat_review: LocalNotify,
+    /// The shared link that has the seat.
+    pub(super) shared: RefCell<Weak<SharedLink>>,
+    /// The node's thread that serves the volume, once it has answered a [`Request::Lane`].
+    pub(super) node_thread: Cell<u64>,
 }
 
 impl LinkQueue {
@@ -103,9 +113,27 @@ impl LinkQueue {
 
     /// Queues a frame. While the link is down it is dropped; the volume has already been notified.
     pub fn push(&self, frame: Encoded) {
-        if !self.up.get() {
-            return;
+        if self.up.get() {
+            let route = self.seat.borrow_mut().route(frame);
+            self.follow(route);
         }
+    }
+
+    #[inline]
+    fn follow(&self, route: Route) {
+        match route {
+            Route::Own(frame) => self.push_own(frame),
+            Route::Shared(frame) => {
+                let link = self.shared.borrow().upgrade();
+                link.expect("a seat keeps its link").push(frame);
+            }
+            Route::Held => {}
+        }
+    }
+
+    /// Queues a frame on one of the link's own connections.
+    #[inline]
+    pub(super) fn push_own(&self, frame: Encoded) {
         if let Some(lane) = self.lanes.borrow_mut().push(frame) {
             self.wake[lane].notify_one();
         }
@@ -115,8 +143,14 @@ impl LinkQueue {
     #[inline]
     pub(crate) fn push_request(&self, request: Request, channel: u32, attach: AttachId, tag: u64) {
         let request = request.for_peer(self.capabilities());
-        let frame = request.encode_in(&mut self.heads.borrow_mut(), channel, attach, tag);
-        self.push(frame);
+        let encode =
+            |channel| request.encode_in(&mut self.heads.borrow_mut(), channel, attach, tag);
+        if !sharing::is_small(&request) {
+            self.push(encode(channel));
+        } else if self.up.get() {
+            let route = self.seat.borrow_mut().route_small(channel, encode);
+            self.follow(route);
+        }
         if let Request::Write {
             sums: checksums, ..
         } = request
@@ -126,15 +160,15 @@ impl LinkQueue {
     }
 
     /// Runs a function that may queue frames on any lane.
-    fn change_lanes(&self, change: impl FnOnce(&mut Lanes)) {
+    pub(super) fn change_lanes(&self, change: impl FnOnce(&mut Lanes)) {
         change(&mut self.lanes.borrow_mut());
         for wake in &self.wake {
             wake.notify_one();
         }
     }
 
-    /// Polls for a condition, which only a link with several lanes needs.
-    async fn until(&self, holds: impl Fn(&Lanes) -> bool) {
+    /// Polls for a condition, which only a busy link needs.
+    pub(super) async fn until(&self, holds: impl Fn(&Lanes) -> bool) {
         while !holds(&self.lanes.borrow()) {
             tokio::time::sleep(LANES_POLL).await;
         }
@@ -178,6 +212,8 @@ pub(super) enum LinkError {
     Moved,
     #[error("the node refused a further connection: {0:?}")]
     Lane(Code),
+    #[error("the shared link has failed: {0}")]
+    Shared(String),
 }
 
 /// Keeps a plaintext link up until the task is dropped.
@@ -187,24 +223,13 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
 
 /// Keeps the link up under the identity `tls` until the task is dropped.
 pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents) {
-    let cluster = config.cluster;
-    let volume = config.volume;
-    let expected = Expect::Node(config.node);
-    let hello = Request::Hello {
-        role: PeerRole::Gateway,
-        cluster,
-        volume,
-        name: config.name,
-    };
     let mut pause = FIRST_RETRY;
     let mut last_error = String::new();
     let mut has_gone_silent = false;
     loop {
         queue.moved.set(false);
         let addr = queue.addr.borrow().clone();
-        let handshake =
-            async |socket| proto_tls::handshake::handshake(socket, tls, &expected, &hello).await;
-        let connect = async || dial::connect(&addr, CONNECT, &handshake).await;
+        let connect = async || connect(tls, &config, &addr).await;
         let tried = async {
             if has_gone_silent {
                 let silence = Duration::from_millis(events.node_timeout_ms()) + TRIAL_GRACE;
@@ -236,15 +261,26 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
                 );
                 queue.up.set(true);
                 events.up(config.node);
+                let sharing = async {
+                    match key.filter(|_| capabilities.has(Capabilities::SHARING)) {
+                        Some(key) => {
+                            let link = (key, node == Peer::Plaintext);
+                            share(tls, &config, link, queue, events).await
+                        }
+                        None => std::future::pending().await,
+                    }
+                };
                 let error = tokio::select! {
                     biased;
                     denied = when_woken(tls.dismissed(&node)) => LinkError::Dismissed(denied),
                     Err(error) = serve(config.node, (0, wire), gauge, queue, events) => error,
                     Err(error) = when_woken(spread(config.node, &connect, queue, events)) => error,
+                    Err(error) = when_woken(sharing) => error,
                 };
                 queue.up.set(false);
                 has_gone_silent = matches!(error, LinkError::Silent(_));
                 queue.lanes.take();
+                queue.seat.take();
                 tracing::warn!(node = %config.node, volume = %config.volume, %error, "link lost");
             }
             Err(error) => {
@@ -259,6 +295,24 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(MAX_RETRY);
     }
+}
+
+/// Opens one connection.
+pub(super) async fn connect(
+    tls: &Tls,
+    config: &LinkConfig,
+    addr: &str,
+) -> Result<Connected, HandshakeError> {
+    let expected = Expect::Node(config.node);
+    let hello = Request::Hello {
+        role: PeerRole::Gateway,
+        cluster: config.cluster,
+        volume: config.volume,
+        name: config.name.clone(),
+    };
+    let handshake =
+        async |socket| proto_tls::handshake::handshake(socket, tls, &expected, &hello).await;
+    dial::connect(addr, CONNECT, &handshake).await
 }
 
 /// Runs further lanes whenever the link is busy. A lane that fails while it is in use fails the
@@ -304,8 +358,8 @@ async fn spread(
     }
 }
 
-/// Moves the frames of one lane.
-async fn serve(
+/// Moves the frames of one lane, or of a shared link.
+pub(super) async fn serve(
     node: NodeId,
     (lane, wire): (usize, Wire),
     mut gauge: Option<Gauge>,
@@ -314,7 +368,7 @@ async fn serve(
 ) -> Result<Infallible, LinkError> {
     let (mut incoming, outgoing) = wire.split(now_ms())?;
     let mut live = Liveness::new(now_ms());
-    let counted = shared::Counted::new();
+    let counted = process::Counted::new();
     let mut check = pin!(tokio::time::sleep(Duration::ZERO));
     let next_check = |live: &Liveness, now| {
         Instant::now() + Duration::from_millis(live.next().saturating_sub(now).max(1))
@@ -339,6 +393,9 @@ async fn serve(
         if queue.lanes.borrow_mut().review(now) {
             queue.busy.notify_one();
         }
+        if queue.seat.borrow_mut().review(now) {
+            queue.seat_review.notify_one();
+        }
         queue
             .lanes
             .borrow_mut()
@@ -359,9 +416,11 @@ async fn serve(
                 if incoming.is_reading() || outgoing.at_worker_since().is_some_and(|since| now >= since + LATE_JOB_MS) {
                     report(live.on_received(now, false));
                 }
-                live.set_resting(now, is_idle() && counted.may_rest());
+                // Only these pings show the node that a volume with a seat is in use.
+                let may_rest = counted.may_rest() && !queue.seat.borrow().is_taken();
+                live.set_resting(now, is_idle() && may_rest);
                 live.set_timeout(events.node_timeout_ms());
-                live.on_nearby(now, shared::network(now), || outgoing.stats(now).held_back);
+                live.on_nearby(now, process::network(now), || outgoing.stats(now).held_back);
                 match live.look(now) {
                     Due::GiveUp => return Err(LinkError::Silent(live.limit_ms())),
                     Due::Ping => queue.lanes.borrow_mut().frames(lane).push(Request::Ping.encode(0, AttachId::default(), now)),
@@ -393,7 +452,7 @@ async fn serve(
             let stats = outgoing.stats(now);
             let moved_bytes = outgoing.acknowledged() + incoming.received();
             report(live.on_sample(now, &stats, moved_bytes));
-            shared::report(now, live.network());
+            process::report(now, live.network());
             // One of several lanes shows only a part of the link's rate.
             if let Some(gauge) = gauge.as_mut()
                 && queue.lanes.borrow().is_narrow()
@@ -409,13 +468,12 @@ async fn serve(
             check.as_mut().reset(next_check(&live, now));
         }
         for (header, reply) in &replies {
-            if let Reply::Failed {
-                kind: Kind::Lane,
-                code,
-                ..
-            } = reply
-            {
+            if !is_own_barrier(header) {
+                queue.seat.borrow_mut().on_own_reply(header.kind);
+            } else if let Reply::Failed { code, .. } = reply {
                 return Err(LinkError::Lane(*code));
+            } else {
+                queue.node_thread.set(header.tag);
             }
             if queue
                 .lanes
@@ -427,7 +485,7 @@ async fn serve(
                 }
             }
         }
-        replies.retain(|(header, _)| header.kind != Kind::Lane);
+        replies.retain(|(header, _)| !is_own_barrier(header));
         if !replies.is_empty() {
             // Deliver these replies even if the connection has just failed: they are still valid.
             events.replies(node, &mut replies);
@@ -438,6 +496,11 @@ async fn serve(
             budget.renew().await;
         }
     }
+}
+
+/// Whether the reply is for [`Lanes`]. On a shared link, a barrier belongs to a seat.
+fn is_own_barrier(header: &Header) -> bool {
+    header.kind == Kind::Lane && header.channel == 0
 }
 
 #[cfg(test)]

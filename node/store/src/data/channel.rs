@@ -10,7 +10,7 @@ use std::time::Duration;
 use proto_base::id::{AttachId, ReplicaId, VolumeId};
 use proto_frame::flow::{Heartbeat, KEEPALIVE_TAG};
 use proto_frame::frame::{
-    Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, ReaderQuery, Reply, Request,
+    Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, ReaderQuery, Reply, Request, sharing,
 };
 use proto_frame::runtime::fairness::ByteBudget;
 use proto_frame::runtime::wakeup::{LocalNotify, when_woken};
@@ -28,6 +28,12 @@ use crate::replica::ConnId;
 const MAX_QUEUED: usize = 32 << 20;
 /// Smaller payloads are not counted. The 256 requests of an attach can hold 16 MiB of them.
 const MIN_COUNTED_BYTES: usize = 64 << 10;
+
+const _: () = assert!(
+    sharing::MAX_SHARED_BYTES < MIN_COUNTED_BYTES,
+    "a hung disk must not stop a shared link"
+);
+
 /// While the connection reads no requests it cannot see pings, so it sends a ping reply at this
 /// interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,14 +41,15 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const MAX_CHANNELS: usize = 256;
 
 /// Identifies a request in flight on one link.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct RequestKey {
+pub struct RequestKey {
     channel: u32,
     tag: u64,
 }
 
 impl RequestKey {
-    pub(super) fn new(channel: u32, tag: u64) -> Self {
+    pub fn new(channel: u32, tag: u64) -> Self {
         Self { channel, tag }
     }
 }
@@ -96,6 +103,11 @@ impl Conn {
             turns: RefCell::default(),
             renewed_ms: Cell::new(now_ms()),
         }
+    }
+
+    /// Whether it is a shared link, which has no volume and no channels of its own.
+    pub(super) fn is_shared(&self) -> bool {
+        sharing::named_thread(self.volume).is_some()
     }
 
     /// Queues a reply; [`flush`](Self::flush) sends it.

@@ -44,9 +44,13 @@ pub use plane::{
 pub use trust::Trust;
 
 use proto_base::id::VolumeId;
+use proto_frame::frame::sharing;
 
-/// The data thread that owns a volume.
+/// The data thread that owns a volume, or that a shared link names.
 pub(crate) fn thread_of(volume: VolumeId, threads: usize) -> usize {
+    if let Some(thread) = sharing::named_thread(volume) {
+        return thread as usize % threads;
+    }
     let (high, low) = volume.0.as_u64_pair();
     ((high ^ low).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as usize % threads
 }

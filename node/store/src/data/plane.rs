@@ -246,6 +246,7 @@ impl DataPlane {
         let (mirror_threads, inboxes): (Vec<_>, Vec<_>) =
             (0..spare_threads).map(|_| MirrorThread::new()).unzip();
         let shard_config = ShardConfig {
+            threads: n,
             cluster,
             trust: trust.clone(),
             incarnation,

@@ -29,10 +29,18 @@ impl Capabilities {
     pub const LAYERS: u64 = 1 << 3;
     /// The node answers `Cut`.
     pub(super) const CUTS: u64 = 1 << 4;
+    /// The node accepts shared links, and names its thread in its replies to `Lane`.
+    #[doc(hidden)]
+    pub const SHARING: u64 = 1 << 5;
     /// The offer of this build.
     pub const OURS: Self = Self {
         level: FeatureLevel::SUPPORTED,
-        bits: Self::ALLOCATION | Self::RELAY | Self::LANES | Self::LAYERS | Self::CUTS,
+        bits: Self::ALLOCATION
+            | Self::RELAY
+            | Self::LANES
+            | Self::LAYERS
+            | Self::CUTS
+            | Self::SHARING,
     };
 
     /// What this build has in common with the sender of this `Hello` request or successful `Hello`

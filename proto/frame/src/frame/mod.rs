@@ -33,6 +33,8 @@ mod reader;
 mod recent;
 mod reply;
 mod request;
+#[doc(hidden)]
+pub mod sharing;
 mod stamp;
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,11 @@
 //! A simulated gateway: the driver of its volume sessions, with their links, leases and control
 //! requests. Like the real one, it interprets replies with `client::gateway::decide`. `owner` opens
-//! and closes its sessions, and `links` connects them to the nodes.
+//! and closes its sessions, `links` connects them to the nodes, and `shared` lets them share
+//! connections.
 
 mod links;
 mod owner;
+mod shared;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -26,6 +28,7 @@ use proto::id::{Epoch, ReplicaId, SetVersion, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 
 use self::owner::VolumeTask;
+use self::shared::{Rider, SharedLink};
 use self::snapshots::Followed;
 use crate::checker::Checker;
 use crate::connectivity::session_report;
@@ -50,6 +53,7 @@ const LONGEST_HOLD_MS: u64 = 60_000;
 const RECOVERY_MS: u64 = 500;
 
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most links are up")]
 enum Link {
     Down {
         retry_at: u64,
@@ -60,6 +64,7 @@ enum Link {
         has_handshake: bool,
         live: Liveness,
         check_at: u64,
+        rider: Rider,
     },
 }
 
@@ -194,6 +199,8 @@ pub struct Gateway {
     renewing: bool,
     renew_at: u64,
     owners: BTreeMap<VolumeId, VolumeTask>,
+    /// By node.
+    shared: BTreeMap<usize, SharedLink>,
     /// How the last close ended.
     closed_clean: Option<bool>,
     /// An empty buffer for the outputs of the next step.
@@ -313,6 +320,9 @@ impl World {
             .collect::<Vec<_>>()
         {
             self.end_session(gateway, volume);
+        }
+        for node in 0..self.nodes.len() {
+            self.close_shared_link(gateway, node, false);
         }
         let g = &mut self.gateways[gateway];
         g.boot += 1;
@@ -502,6 +512,7 @@ impl World {
         let now = self.env.clock(Party::Gateway(gateway));
         self.register(gateway);
         self.reconcile(gateway, now);
+        self.tend_shared_links(gateway, now);
         for volume in self.gateways[gateway]
             .owners
             .keys()
@@ -656,7 +667,6 @@ impl World {
     }
 
     fn session_output(&mut self, gateway: usize, volume: VolumeId, output: SessionOutput) {
-        let now = self.env.clock(Party::Gateway(gateway));
         let session = self.gateways[gateway]
             .session_mut(volume)
             .expect("it is stepping");
@@ -671,15 +681,8 @@ impl World {
                 let node = node.0 as usize - 1;
                 // A link lost in this same step accepts nothing. The session learns of the loss
                 // next.
-                if let Some(Link::Up { conn, live, .. }) = session.links.get_mut(&node) {
-                    let conn = *conn;
-                    if let Some(timeout_ms) = self.setup.tuning.node_timeout_ms {
-                        live.on_waiting(now, timeout_ms);
-                    }
-                    // Nodes with layout 3 stand for those that offer no capabilities.
-                    let is_old = self.setup.layout_4_nodes >> node & 1 == 0
-                        && self.setup.snapshots.is_none();
-                    let request = request.for_peer(if is_old {
+                if let Some(&Link::Up { conn, .. }) = session.links.get(&node) {
+                    let request = request.for_peer(if self.offers_no_capabilities(node) {
                         Capabilities::default()
                     } else {
                         Capabilities::OURS
@@ -703,9 +706,7 @@ impl World {
                             &request,
                         );
                     }
-                    let encoded = request.encode(channel, attach, tag);
-                    self.relays.gateway_bytes += encoded.payload.len() as u64;
-                    self.send_frame(conn, Direction::Forward, encoded);
+                    self.send_request((gateway, volume, node), &request, (channel, attach, tag));
                 }
             }
             SessionOutput::Report(report) => {

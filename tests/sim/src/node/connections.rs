@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use client::forward::Observation;
+use node::data::channel::RequestKey;
 use node::data::copy_window::Due;
 use node::data::matcher::Matcher;
+use node::data::shard::lanes::Lane;
 use node::replica::{ConnId, CopyError, CopyToken, Input};
 use proto::flow::{COPYING_TAG, Heartbeat, KEEPALIVE_TAG};
+use proto::frame::sharing::{named_thread, split_channel};
 use proto::frame::{Code, CopyTarget, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, NodeId, ReplicaId, VolumeId};
 use proto_cluster::network::Port;
@@ -175,6 +178,7 @@ impl World {
         let Some(served) = self.nodes[node].served.remove(&conn) else {
             return;
         };
+        self.nodes[node].lanes.remove(ConnId(conn));
         self.end_turns_of(node, conn);
         for replica in served.channels.into_values() {
             self.replica_step(replica, Input::ConnectionLost { conn: ConnId(conn) });
@@ -216,17 +220,64 @@ impl World {
                 show_request(&request)
             )
         });
-        let Some(served) = self.nodes[node].served.get(&conn) else {
+        let n = &mut self.nodes[node];
+        let Some(served) = n.served.get(&conn) else {
             return;
         };
-        let volume = served.volume;
-        let role = served.role;
         if let Request::Ping = request {
             for replica in served.channels.values().copied().collect::<Vec<_>>() {
                 self.replica_step(replica, Input::Heard { conn: ConnId(conn) });
             }
             return self.answer_frame(conn, channel, tag, attach, &Reply::Done(Kind::Ping));
         }
+        let (seat, own_channel) = match named_thread(served.volume) {
+            Some(_) => split_channel(channel),
+            None => (0, channel),
+        };
+        let via = Lane {
+            conn: ConnId(conn),
+            seat,
+        };
+        if let Request::Lane { link, lane } = request {
+            let joined = match seat {
+                0 => n.lanes.join(via.conn, link, lane, |_| true),
+                _ => n.lanes.seat(via, link, |_| true),
+            };
+            let refusal = |code| Reply::Failed {
+                kind,
+                code,
+                block: 0,
+            };
+            let reply = joined.map_or_else(refusal, |()| Reply::Done(kind));
+            return self.answer_frame(conn, channel, tag, attach, &reply);
+        }
+        if seat == 0 {
+            return self.serve(node, conn, header, request, true);
+        }
+        if let Some(owner) = n.lanes.seated(via) {
+            n.lanes.on_request(via, RequestKey::new(own_channel, tag));
+            let header = Header {
+                channel: own_channel,
+                ..header
+            };
+            self.serve(node, owner.0, header, request, false);
+        }
+    }
+
+    /// Passes a request of `conn` to its replica. A request that a shared link has brought renews no
+    /// attach.
+    fn serve(&mut self, node: usize, conn: u64, header: Header, request: Request, renews: bool) {
+        let Header {
+            channel,
+            tag,
+            attach,
+            kind,
+            ..
+        } = header;
+        self.check_order(conn, &header);
+        let served = &self.nodes[node].served[&conn];
+        let volume = served.volume;
+        let role = served.role;
         let here = |id: &ReplicaId| {
             let at = self.replicas.index_of(id);
             at.filter(|r| self.replicas[*r].volume == volume && self.replicas[*r].core.is_some())
@@ -258,7 +309,9 @@ impl World {
                     let served = self.nodes[node].served.get_mut(&conn).expect("found above");
                     served.channels.insert(channel, replica);
                 }
-                self.replica_step(replica, Input::Heard { conn: ConnId(conn) });
+                if renews {
+                    self.replica_step(replica, Input::Heard { conn: ConnId(conn) });
+                }
                 let Some(request) = self.pass_budget(replica, conn, header, request) else {
                     return;
                 };

@@ -13,14 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use bytes::Bytes;
+use node::data::channel::RequestKey;
 use node::data::plane::is_unmade;
+use node::data::shard::lanes::{Lane, Lanes};
 use node::metadata::Command;
 use node::replica::format::PageCodec;
 use node::replica::history::AreaLimits;
 use node::replica::layout::{Layout, MAP_BLOCKS};
 use node::replica::superblock::Superblock;
 use node::replica::{
-    CHECKSUM_MEMORY_WORDS, ChecksumMemory, Config, CopyToken, Create, DiskIo, FileKind,
+    CHECKSUM_MEMORY_WORDS, ChecksumMemory, Config, ConnId, CopyToken, Create, DiskIo, FileKind,
     FileLengths, Input, OpId, OpenError, Output, ReplicaCore, ReplicaIds,
 };
 use proto::cluster::RequestId;
@@ -90,12 +92,15 @@ pub struct Node {
     up: bool,
     /// The faults that currently affect the node's disks.
     pub faults: DiskFaults,
+    /// The volume whose replicas here have a disk of their own that hangs.
+    pub hung_volume: Option<VolumeId>,
     /// Operations on a hung disk may be outstanding until this time.
     hung_until: u64,
     /// The number of reboots, most of them after power cuts.
     boots: u32,
     incarnation: u64,
     served: BTreeMap<u64, Served>,
+    lanes: Lanes,
     peers: BTreeMap<(usize, VolumeId), Peer>,
     copies: BTreeMap<u64, Copy>,
     next_copy: u64,
@@ -347,7 +352,10 @@ impl Replicas {
         check_named_before_overwrite(env, model, &self.all[replica], replica, &io);
         let r = &mut self.all[replica];
         let faults = &mut nodes[r.node].faults;
-        let (micros, changed) = r.disk.begin(op, io, faults, &mut env.rng);
+        let (mut micros, changed) = r.disk.begin(op, io, faults, &mut env.rng);
+        if nodes[r.node].hung_volume == Some(r.volume) {
+            micros += HANGS_FOR.start;
+        }
         let boot = r.boot;
         self.disk_changed(env, model, replica, changed);
         env.after(
@@ -443,6 +451,7 @@ impl World {
         n.process += 1;
         n.up = false;
         n.served.clear();
+        n.lanes = Lanes::default();
         n.peers.clear();
         n.copies.clear();
         n.turns = Turns::default();
@@ -833,6 +842,16 @@ impl World {
         attach: AttachId,
         reply: &Reply,
     ) {
-        self.send_frame(conn, Direction::Reverse, reply.encode(channel, attach, tag));
+        let via = match (self.net.conn(conn).map(|it| it.listener), reply.kind()) {
+            (Some(Party::Node(node)), kind)
+                if !matches!(kind, Kind::Ping | Kind::Lane | Kind::Payload) =>
+            {
+                let request = RequestKey::new(channel, tag);
+                self.nodes[node].lanes.on_reply(ConnId(conn), request)
+            }
+            _ => Lane::whole(ConnId(conn)),
+        };
+        let frame = reply.encode(via.channel(channel), attach, tag);
+        self.send_frame(via.conn.0, Direction::Reverse, frame);
     }
 }

@@ -24,6 +24,7 @@ mod backups;
 mod faults;
 mod interruptions;
 mod links;
+mod neighbours;
 mod orders;
 mod outage;
 mod readers;

@@ -105,14 +105,14 @@ impl World {
         self.request(|w, gateway| w.read(0, gateway, block, count));
     }
 
-    /// Serves the current volume on gateway 0, and a companion on gateway 1.
-    fn open_two_volumes(&mut self) -> [VolumeId; 2] {
+    /// Serves the current volume on gateway 0, and a companion on `gateway`.
+    pub(super) fn open_two_volumes_on(&mut self, gateway: usize) -> [VolumeId; 2] {
         self.open();
         let first = self.current().id;
         self.branch(Order::NewVolume);
-        self.snapshots.companion = Some((first, 1));
+        self.snapshots.companion = Some((first, gateway));
         self.until("the companion is served", |w| {
-            w.gateways[1]
+            w.gateways[gateway]
                 .session(first)
                 .is_some_and(|it| it.is_serving())
         });
@@ -183,7 +183,7 @@ impl World {
     /// Takes snapshots of two volumes under writes. The second gateway hears from the leader much
     /// later than the first.
     pub fn take_group_snapshots(&mut self) {
-        let volumes = self.open_two_volumes();
+        let volumes = self.open_two_volumes_on(1);
         self.net.set_slow(Party::Gateway(1), true);
         for _ in 0..2 {
             let snapshot = self.begin_snapshot(volumes.to_vec());
@@ -193,7 +193,7 @@ impl World {
 
     /// A gateway closes its volume while it holds a reply for the group's other owner (S4).
     pub fn close_while_a_group_switches(&mut self) {
-        let volumes = self.open_two_volumes();
+        let volumes = self.open_two_volumes_on(1);
         self.begin_snapshot(volumes.to_vec());
         self.freeze(Party::Gateway(0));
         self.run_for(SECOND);
@@ -213,7 +213,7 @@ impl World {
     /// gets a write beyond the snapshot's size. The next incremental backup must have that write.
     /// It needs backups and resizes.
     pub fn grow_during_a_snapshot(&mut self) {
-        let volumes = self.open_two_volumes();
+        let volumes = self.open_two_volumes_on(1);
         // The operator grows a volume only after the first random request.
         self.allow(1);
         self.until("that request is answered", |w| w.spent() && w.idle());

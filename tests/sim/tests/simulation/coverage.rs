@@ -56,6 +56,7 @@ fn seeds_draw_every_possible_pair() {
             ("min-in-sync 2", setup.min_in_sync > 1),
             ("snapshots", setup.snapshots.is_some()),
             ("layout 7", setup.tuning.layout_7_nodes != 0),
+            ("shared links", setup.shared_links),
             ("NVMe", setup.nvme),
             ("pool classes", setup.classes),
             ("backups", setup.snapshots.is_some_and(|it| it.backups)),

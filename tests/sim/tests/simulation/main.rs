@@ -14,6 +14,7 @@ mod remote;
 mod scattered;
 mod scenarios;
 mod seeds;
+mod shared_links;
 mod site_outage;
 mod slow_links;
 mod snapshots;

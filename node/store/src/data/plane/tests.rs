@@ -7,6 +7,7 @@ use bytes::Bytes;
 use proto_base::id::{AttachId, AttachNo, BlockIndex, Epoch, FlushNo, SetVersion};
 use proto_frame::frame::{
     AttachInfo, Code, HEADER_LEN, Header, Kind, PeerRole, Reply, Request, SetView, block_sums,
+    sharing,
 };
 use uuid::Uuid;
 
@@ -102,25 +103,32 @@ fn write(index: u64, fill: u8) -> Request {
 struct Gateway {
     stream: TcpStream,
     attach: AttachId,
+    channel: u32,
     tag: u64,
 }
 
 impl Gateway {
-    fn attach(plane: &DataPlane, spec: &ReplicaSpec, epoch: u64) -> (Self, AttachInfo) {
+    fn connect(plane: &DataPlane, volume: VolumeId) -> Self {
         let stream = TcpStream::connect(plane.addr()).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut gateway = Self {
             stream,
             attach: AttachId::default(),
+            channel: 1,
             tag: 0,
         };
         let hello = gateway.ask(Request::Hello {
             role: PeerRole::Gateway,
-            cluster: spec.cluster,
-            volume: spec.volume,
+            cluster: ClusterId(Uuid::nil()),
+            volume,
             name: "test".to_owned(),
         });
         assert_eq!(hello, Reply::Done(Kind::Hello));
+        gateway
+    }
+
+    fn attach(plane: &DataPlane, spec: &ReplicaSpec, epoch: u64) -> (Self, AttachInfo) {
+        let mut gateway = Self::connect(plane, spec.volume);
         gateway.attach = AttachId {
             epoch: Epoch(epoch),
             attach: AttachNo(1),
@@ -141,7 +149,7 @@ impl Gateway {
         let mut bytes = Vec::new();
         for request in requests {
             self.tag += 1;
-            let frame = request.encode(1, self.attach, self.tag);
+            let frame = request.encode(self.channel, self.attach, self.tag);
             bytes.extend_from_slice(&frame.head);
             bytes.extend_from_slice(&frame.payload);
         }
@@ -210,6 +218,52 @@ async fn a_replica_that_panics_reopens_while_another_on_its_thread_keeps_serving
     await_reopening(&plane, &failing).await;
     let (mut gateway, _) = Gateway::attach(&plane, &failing, 2);
     assert_eq!(gateway.read(), Ok(block(7)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_shared_link_serves_one_volume_after_another_is_fenced_or_has_panicked() {
+    let plane = start(PoolPlace::Memory(MemPool::default())).await;
+    let on_thread_1 = |it: &ReplicaSpec| thread_of(it.volume, THREADS) == 1;
+    let specs: Vec<_> = (200..300).map(spec).filter(on_thread_1).take(3).collect();
+    let mut shared = Gateway::connect(&plane, sharing::volume_for_thread(1));
+    let mut owners = Vec::new();
+    for (seat, spec) in (1..).zip(&specs) {
+        plane.create_replica(spec.clone()).await.unwrap();
+        let (mut own, _) = Gateway::attach(&plane, spec, 1);
+        let link = u64::from(seat);
+        let lane = |lane| Request::Lane { link, lane };
+        assert_eq!(own.ask(lane(0)), Reply::Done(Kind::Lane));
+        shared.channel = sharing::seated_channel(seat, 1);
+        shared.attach = own.attach;
+        assert_eq!(shared.ask(lane(1)), Reply::Done(Kind::Lane));
+        shared.write_and_flush(seat as u8);
+        assert_eq!(own.read(), Ok(block(seat as u8)));
+        owners.push(own);
+    }
+
+    make_panic(&plane, &specs[0]).await;
+    assert_eq!(owners[0].receive(), None);
+    let _successor = Gateway::attach(&plane, &specs[1], 2);
+    shared.channel = sharing::seated_channel(2, 1);
+    assert!(shared.read().is_err(), "the fence holds on the shared link");
+
+    shared.channel = sharing::seated_channel(3, 1);
+    assert_eq!(shared.read(), Ok(block(3)));
+    let large = Request::Read {
+        block: BlockIndex(0),
+        count: 64,
+    };
+    let refusal = shared.ask(large);
+    assert!(
+        matches!(
+            refusal,
+            Reply::Failed {
+                code: Code::Invalid,
+                ..
+            }
+        ),
+        "{refusal:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use proto_base::id::AttachId;
-use proto_frame::frame::{Code, Header, Kind, PeerRole, Reply};
+use proto_frame::frame::{Code, Kind, PeerRole, Reply};
 use proto_frame::runtime::wire::Sender;
 
 use super::command::Hello;
-use super::lanes::Lanes;
+use super::lanes::{Lane, Lanes};
 use crate::data::channel::{Conn, RequestKey};
 use crate::replica::ConnId;
 
@@ -60,7 +60,7 @@ impl Connections {
 
     /// Makes `conn` a lane of a gateway's link.
     pub(super) fn join(&mut self, conn: &Conn, link: u64, lane: u32) -> Result<(), Code> {
-        if conn.role != PeerRole::Gateway {
+        if conn.role != PeerRole::Gateway || conn.is_shared() {
             return Err(Code::Invalid);
         }
         let is_same_peer = |id| {
@@ -71,18 +71,34 @@ impl Connections {
         self.lanes.join(conn.id, link, lane, is_same_peer)
     }
 
+    /// Gives one of the gateway's links a seat on the shared link `conn`.
+    pub(super) fn seat(&mut self, conn: &Conn, seat: u32, link: u64) -> Result<(), Code> {
+        if conn.role != PeerRole::Gateway {
+            return Err(Code::Invalid);
+        }
+        let is_same_peer = |id| {
+            self.open
+                .get(&id)
+                .is_some_and(|first| first.name == conn.name)
+        };
+        let conn = conn.id;
+        self.lanes.seat(Lane { conn, seat }, link, is_same_peer)
+    }
+
+    /// The connection that owns the channels of a seat, unless it has ended.
+    pub(super) fn seated(&self, seat: Lane) -> Option<Rc<Conn>> {
+        self.get(self.lanes.seated(seat)?)
+    }
+
     /// The connection that owns the channels of `conn`: its link's lane 0, or itself.
     pub(super) fn owner(&self, conn: &Rc<Conn>) -> Rc<Conn> {
         self.get(self.lanes.owner(conn.id))
             .unwrap_or_else(|| conn.clone())
     }
 
-    /// Records the connection that a request to a replica has arrived on.
-    pub(super) fn on_request(&mut self, via: &Conn, header: &Header) {
-        if header.kind.is_answered() {
-            self.lanes
-                .on_request(via.id, RequestKey::new(header.channel, header.tag));
-        }
+    /// Records the lane of a request to a replica, which will answer it.
+    pub(super) fn on_request(&mut self, via: Lane, request: RequestKey) {
+        self.lanes.on_request(via, request);
     }
 
     /// The connection that will carry the reply to a request of `owner`.
@@ -109,16 +125,17 @@ impl Connections {
         reply: &Reply,
     ) {
         let via = match reply.kind() {
-            Kind::Ping | Kind::Lane | Kind::Payload => conn.id,
+            Kind::Ping | Kind::Lane | Kind::Payload => Lane::whole(conn.id),
             _ => self.lanes.on_reply(conn.id, RequestKey::new(channel, tag)),
         };
-        let Some(conn) = (if via == conn.id {
+        let Some(conn) = (if via.conn == conn.id {
             Some(conn)
         } else {
-            self.open.get(&via)
+            self.open.get(&via.conn)
         }) else {
             return;
         };
+        let channel = via.channel(channel);
         conn.push(
             RequestKey::new(channel, tag),
             reply.encode(channel, attach, tag),

@@ -10,6 +10,7 @@
 //! - `replicas`: the table of replicas, and request routing;
 //! - `connections`: the table of connections, and reply batching;
 //! - `lanes`: the connections that form one link of a gateway;
+//! - `shared`: the requests of several volumes on one connection;
 //! - `relay`: relayed writes;
 //! - `disk`: disk operations in flight;
 //! - `loans` and `mirror_thread`: further threads for the replicas of a busy volume;
@@ -26,11 +27,13 @@ mod connections;
 mod counters;
 mod disk;
 mod growth;
-mod lanes;
+#[doc(hidden)]
+pub mod lanes;
 mod loans;
 mod mirror_thread;
 mod relay;
 mod replicas;
+mod shared;
 mod sweeps;
 mod turns;
 
@@ -54,6 +57,7 @@ use self::command::OpenWaiter;
 pub(super) use self::command::{Command, Failed, Hello, How};
 use self::connections::Connections;
 use self::disk::DiskQueue;
+use self::lanes::Lane;
 use self::loans::Loans;
 pub(super) use self::mirror_thread::{Inbox, MirrorThread};
 use self::replicas::Replicas;
@@ -65,7 +69,7 @@ use super::matcher::Matcher;
 use super::peer::Peers;
 use super::plane::ReplicaSpec;
 use super::shared_budget::Budgets;
-use super::{Trust, now_ms};
+use super::{Trust, now_ms, thread_of};
 use crate::replica::{ConnId, CopyError, CopyToken, DiskIo, FileKind, FileLengths, Input, Output};
 use crate::store::{Engine, EngineWaiter, ReplicaFiles};
 
@@ -96,6 +100,8 @@ enum CloseKind {
 
 #[derive(Clone, Debug)]
 pub(super) struct ShardConfig {
+    /// The number of data threads.
+    pub(super) threads: usize,
     pub(super) cluster: ClusterId,
     pub(super) trust: Trust,
     pub(super) incarnation: Incarnation,
@@ -239,9 +245,17 @@ impl Shard {
             // A single read from the only active connection has nothing to share a batch with.
             let is_alone = thread.last_conn.replace(via.id) == Some(via.id)
                 && matches!(&requests[..], [(header, _)] if header.kind == Kind::Read);
-            thread.loans.on_requests(work);
-            for (header, request) in requests.drain(..) {
-                thread.request(now, conn, via, &header, request);
+            if via.is_shared() {
+                // Its batch has a few requests for each of many replicas, which no loan speeds up.
+                thread.loans.on_requests(0);
+                for (header, request) in requests.drain(..) {
+                    thread.shared_request(now, via, &header, request);
+                }
+            } else {
+                thread.loans.on_requests(work);
+                for (header, request) in requests.drain(..) {
+                    thread.request(now, conn, (via, 0), &header, request);
+                }
             }
             if is_alone {
                 thread.pump();
@@ -465,15 +479,17 @@ impl Thread {
         }
     }
 
-    /// Serves a request that has arrived on `via`, which is `conn` or one of its lanes.
+    /// Serves a request that has arrived on `via`, which is `conn`, one of its lanes, or a shared
+    /// link on which it has the `seat`. The header has the channel of `conn`.
     fn request(
         &mut self,
         now: u64,
         conn: &Rc<Conn>,
-        via: &Rc<Conn>,
+        (via, seat): (&Rc<Conn>, u32),
         header: &Header,
         request: Request,
     ) {
+        let lane = Lane { conn: via.id, seat };
         let Header {
             kind,
             channel,
@@ -483,10 +499,21 @@ impl Thread {
         } = *header;
         let result = match request {
             Request::Ping => Ok(()),
-            Request::Lane { link, lane } => self.conns.join(via, link, lane),
+            Request::Lane { link, lane } => match self.conns.join(via, link, lane) {
+                Ok(()) => {
+                    // The tag tells the gateway which shared link can carry this volume.
+                    let thread = thread_of(via.volume, self.config.threads) as u64;
+                    return self
+                        .conns
+                        .reply(via, channel, thread, attach, &Reply::Done(kind));
+                }
+                refusal => refusal,
+            },
             request => match self.replicas.route(conn, channel, &request) {
                 Ok(cell) => {
-                    self.conns.on_request(via, header);
+                    if kind.is_answered() {
+                        self.conns.on_request(lane, RequestKey::new(channel, tag));
+                    }
                     if is_foreground(&request) {
                         cell.budget().on_foreground(now);
                         self.consider_loan(conn.id, &cell);
@@ -524,7 +551,8 @@ impl Thread {
             },
             |()| Reply::Done(kind),
         );
-        self.conns.reply(via, channel, tag, attach, &reply);
+        self.conns
+            .reply(via, lane.channel(channel), tag, attach, &reply);
     }
 
     fn input(&mut self, cell: &Rc<ReplicaCell>, input: Input) {
