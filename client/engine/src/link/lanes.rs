@@ -112,6 +112,12 @@ impl Lanes {
         self.lanes[lane].unanswered == 0
     }
 
+    /// So many requests on lane 0 may never be answered.
+    pub fn forget(&mut self, requests: u32) {
+        let unanswered = &mut self.lanes[0].unanswered;
+        *unanswered = unanswered.saturating_sub(requests.into());
+    }
+
     /// Records a reply other than a ping's. Returns true if held frames were queued.
     #[inline]
     pub fn on_reply(&mut self, lane: usize, kind: Kind, payload_bytes: usize) -> bool {

@@ -4,6 +4,8 @@
 //! therefore takes the shared link only while the link's own connections owe no reply. In the other
 //! direction it does not wait for replies, because a disk may hang. The link sends a barrier behind
 //! its requests on the shared link, and holds later frames until the node has answered that.
+//!
+//! A frame without a reply only adds to an earlier request, and later requests may overtake it.
 
 use proto_base::id::AttachId;
 use proto_base::mutant::{self, Mutant};
@@ -35,6 +37,8 @@ struct Place {
     number: u32,
     /// Names the link to the node.
     key: u64,
+    /// Rises with each seat of the link, so that the node can tell a late request for an earlier one.
+    turn: u32,
     is_granted: bool,
 }
 
@@ -43,7 +47,7 @@ impl Place {
     fn request(self) -> Encoded {
         let lane = Request::Lane {
             link: self.key,
-            lane: 1,
+            lane: self.turn,
         };
         lane.encode(seated_channel(self.number, 0), AttachId::default(), 0)
     }
@@ -53,6 +57,7 @@ impl Place {
 #[derive(Debug, Default)]
 pub struct Seat {
     place: Option<Place>,
+    last_turn: u32,
     own_unanswered: u64,
     shared_unanswered: u32,
     /// The shared link has a request that the node may not have read.
@@ -132,9 +137,11 @@ impl Seat {
     /// Returns the frame for the shared link that asks for a seat. The node must know the link by
     /// `key`, and the link must have no other seat.
     pub fn ask(&mut self, number: u32, key: u64) -> Encoded {
+        self.last_turn += 1;
         let place = Place {
             number,
             key,
+            turn: self.last_turn,
             is_granted: false,
         };
         self.place.insert(place).request()
@@ -145,13 +152,18 @@ impl Seat {
         self.place.is_some()
     }
 
+    /// The replies that the shared link owes.
+    pub fn owed(&self) -> u32 {
+        self.shared_unanswered + u32::from(!self.held.is_empty())
+    }
+
     /// Sends no further request on the shared link. Returns whether the link has left it, which it
     /// can once that owes it no reply. Otherwise the link must wait, or fail with the shared link.
     pub fn leave(&mut self) -> bool {
         if let Some(place) = &mut self.place {
             place.is_granted = false;
         }
-        let is_idle = self.shared_unanswered == 0 && self.held.is_empty();
+        let is_idle = self.owed() == 0;
         self.place.take_if(|_| is_idle);
         is_idle
     }

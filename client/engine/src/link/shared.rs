@@ -28,7 +28,15 @@ use crate::mirror::Congestion;
 const MIN_SEATS: usize = 2;
 
 thread_local! {
-    static LINKS: RefCell<Vec<Weak<SharedLink>>> = RefCell::default();
+    static LINKS: RefCell<Vec<(u64, Weak<SharedLink>)>> = RefCell::default();
+    static LAST_ID: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Queues a frame on the shared link with this id, on which the caller has a seat.
+#[inline]
+pub(super) fn push(id: u64, frame: Encoded) {
+    let link = LINKS.with_borrow(|links| links.iter().find(|it| it.0 == id)?.1.upgrade());
+    link.expect("a seat keeps its link").queue.push_own(frame);
 }
 
 /// What the links on one shared link have in common.
@@ -68,9 +76,10 @@ struct Inbox {
 
 /// A connection from this thread to one thread of a node, for the small requests of several
 /// volumes.
-#[derive(Debug)]
-pub(super) struct SharedLink {
+struct SharedLink {
+    id: u64,
     to: Destination,
+    tls: Tls,
     queue: LinkQueue,
     state: RefCell<State>,
     seats: RefCell<FxHashMap<u32, Rc<Inbox>>>,
@@ -79,14 +88,19 @@ pub(super) struct SharedLink {
 }
 
 /// Holds a seat until it is dropped.
-struct Ticket {
+struct Ticket<'a> {
     link: Rc<SharedLink>,
+    /// The queue of the volume's link.
+    queue: &'a LinkQueue,
     number: u32,
     inbox: Rc<Inbox>,
 }
 
-impl Drop for Ticket {
+impl Drop for Ticket<'_> {
     fn drop(&mut self) {
+        // The node does not answer the requests of a connection that has ended.
+        let owed = self.queue.seat.borrow().owed();
+        self.link.queue.change_lanes(|lanes| lanes.forget(owed));
         let mut seats = self.link.seats.borrow_mut();
         seats.remove(&self.number);
         if seats.is_empty() {
@@ -100,29 +114,36 @@ impl Drop for Ticket {
 
 impl SharedLink {
     /// The thread's link to `to` that has room, or else a new one.
-    fn find(to: Destination) -> Rc<Self> {
+    fn find(to: Destination, tls: &Tls) -> Rc<Self> {
         LINKS.with_borrow_mut(|links| {
-            links.retain(|link| link.strong_count() > 0);
-            let found = links.iter().filter_map(Weak::upgrade).find(|link| {
-                link.to == to && link.last_seat.get() < LAST_SEAT && link.loss().is_none()
+            links.retain(|(_, link)| link.strong_count() > 0);
+            let found = links.iter().filter_map(|it| it.1.upgrade()).find(|link| {
+                link.to == to
+                    && link.tls.is_same(tls)
+                    && link.last_seat.get() < LAST_SEAT
+                    && link.loss().is_none()
             });
             found.unwrap_or_else(|| {
+                LAST_ID.set(LAST_ID.get() + 1);
                 let link = Rc::new(Self {
+                    id: LAST_ID.get(),
                     to,
+                    tls: tls.clone(),
                     queue: LinkQueue::default(),
                     state: State::Waiting.into(),
                     seats: RefCell::default(),
                     last_seat: Cell::new(0),
                     emptied: LocalNotify::default(),
                 });
-                links.push(Rc::downgrade(&link));
+                links.push((link.id, Rc::downgrade(&link)));
                 link
             })
         })
     }
 
     /// Takes the next seat, and connects once there are enough.
-    fn board(self: Rc<Self>, tls: &Tls) -> Ticket {
+    fn board(self: Rc<Self>, queue: &LinkQueue) -> Ticket<'_> {
+        queue.shared.set(self.id);
         let number = self.last_seat.get() + 1;
         self.last_seat.set(number);
         let inbox = Rc::<Inbox>::default();
@@ -130,18 +151,14 @@ impl SharedLink {
         let is_waiting = matches!(*self.state.borrow(), State::Waiting);
         if is_waiting && self.seats.borrow().len() >= MIN_SEATS {
             self.state.replace(State::Connecting);
-            tokio::task::spawn_local(self.clone().run(tls.clone()));
+            tokio::task::spawn_local(self.clone().run());
         }
         Ticket {
             link: self,
+            queue,
             number,
             inbox,
         }
-    }
-
-    #[inline]
-    pub(super) fn push(&self, frame: Encoded) {
-        self.queue.push_own(frame);
     }
 
     fn loss(&self) -> Option<Loss> {
@@ -162,8 +179,8 @@ impl SharedLink {
     }
 
     /// Carries frames until the connection fails or the last seat is free.
-    async fn run(self: Rc<Self>, tls: Tls) {
-        let mut carrying = pin!(self.carry(&tls));
+    async fn run(self: Rc<Self>) {
+        let mut carrying = pin!(self.carry());
         let failed = poll_fn(|cx| match contain(|| carrying.as_mut().poll(cx)) {
             Ok(Poll::Pending) => Poll::Pending,
             Ok(Poll::Ready(Err(LinkError::Silent(ms)))) => Poll::Ready(Loss::Silent(ms)),
@@ -180,7 +197,8 @@ impl SharedLink {
         }
     }
 
-    async fn carry(&self, tls: &Tls) -> Result<Infallible, LinkError> {
+    async fn carry(&self) -> Result<Infallible, LinkError> {
+        let tls = &self.tls;
         let node = self.to.config.node;
         let connected = connect(tls, &self.to.config, &self.to.addr).await?;
         tracing::info!(%node, "shared link connected");
@@ -257,9 +275,8 @@ pub(super) async fn share(
             is_plaintext,
             timeout_ms: events.node_timeout_ms(),
         };
-        let ticket = SharedLink::find(to).board(tls);
-        queue.shared.replace(Rc::downgrade(&ticket.link));
-        let has_failed = stay(&ticket, key, queue, events).await?;
+        let ticket = SharedLink::find(to, tls).board(queue);
+        let has_failed = stay(&ticket, key, events).await?;
         drop(ticket);
         if has_failed {
             tokio::time::sleep(LANES_RETRY).await;
@@ -268,13 +285,10 @@ pub(super) async fn share(
 }
 
 /// Delivers a seat's replies until the link has left it. Returns whether a failure made it leave.
-async fn stay(
-    ticket: &Ticket,
-    key: u64,
-    queue: &LinkQueue,
-    events: &dyn LinkEvents,
-) -> Result<bool, LinkError> {
-    let Ticket { link, inbox, .. } = ticket;
+async fn stay(ticket: &Ticket<'_>, key: u64, events: &dyn LinkEvents) -> Result<bool, LinkError> {
+    let Ticket {
+        link, queue, inbox, ..
+    } = ticket;
     let node = link.to.config.node;
     let mut replies = Vec::new();
     let mut is_leaving = false;
@@ -314,7 +328,8 @@ async fn stay(
             None => {}
         }
         if link.queue.up.get() && !queue.seat.borrow().is_taken() {
-            link.push(queue.seat.borrow_mut().ask(ticket.number, key));
+            link.queue
+                .push_own(queue.seat.borrow_mut().ask(ticket.number, key));
         }
         tokio::select! {
             biased;

@@ -5,7 +5,6 @@ use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::rc::Weak;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -29,7 +28,7 @@ use super::core::{Due, Liveness, SILENT_MS};
 use super::gauge::Gauge;
 use super::lanes::Lanes;
 use super::seat::{Route, Seat};
-use super::shared::{SharedLink, share};
+use super::shared::{self, share};
 use super::{process, trial};
 use crate::clock::now_ms;
 use crate::mirror::{Congestion, Reach};
@@ -78,8 +77,9 @@ pub struct LinkQueue {
     pub(super) seat: RefCell<Seat>,
     /// The link has begun or ceased to want a seat.
     pub(super) seat_review: LocalNotify,
-    /// The shared link that has the seat.
-    pub(super) shared: RefCell<Weak<SharedLink>>,
+    /// Identifies the shared link that has the seat. A reference would keep the queue from being
+    /// `Send`.
+    pub(super) shared: Cell<u64>,
     /// The node's thread that serves the volume, once it has answered a [`Request::Lane`].
     pub(super) node_thread: Cell<u64>,
 }
@@ -123,10 +123,7 @@ impl LinkQueue {
     fn follow(&self, route: Route) {
         match route {
             Route::Own(frame) => self.push_own(frame),
-            Route::Shared(frame) => {
-                let link = self.shared.borrow().upgrade();
-                link.expect("a seat keeps its link").push(frame);
-            }
+            Route::Shared(frame) => shared::push(self.shared.get(), frame),
             Route::Held => {}
         }
     }
@@ -273,9 +270,10 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
                 let error = tokio::select! {
                     biased;
                     denied = when_woken(tls.dismissed(&node)) => LinkError::Dismissed(denied),
+                    // The replies that have arrived for the seat are valid, even if `serve` fails next.
+                    Err(error) = when_woken(sharing) => error,
                     Err(error) = serve(config.node, (0, wire), gauge, queue, events) => error,
                     Err(error) = when_woken(spread(config.node, &connect, queue, events)) => error,
-                    Err(error) = when_woken(sharing) => error,
                 };
                 queue.up.set(false);
                 has_gone_silent = matches!(error, LinkError::Silent(_));

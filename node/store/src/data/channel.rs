@@ -195,6 +195,10 @@ impl Conn {
         self.wake.notify_one();
     }
 
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing.get()
+    }
+
     fn send(&self) -> io::Result<()> {
         self.sender.send(now_ms(), &mut self.out.borrow_mut())
     }

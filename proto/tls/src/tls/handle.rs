@@ -71,6 +71,12 @@ impl State {
 }
 
 impl Tls {
+    /// Whether both are clones of one handle, and so have the same identity.
+    #[doc(hidden)]
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     fn new(dir: Option<CredentialDir>, state: State) -> Self {
         Self(Arc::new(Inner {
             dir,

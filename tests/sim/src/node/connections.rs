@@ -241,7 +241,7 @@ impl World {
         if let Request::Lane { link, lane } = request {
             let joined = match seat {
                 0 => n.lanes.join(via.conn, link, lane, |_| true),
-                _ => n.lanes.seat(via, link, |_| true),
+                _ => n.lanes.seat(via, link, lane, |_| true),
             };
             let refusal = |code| Reply::Failed {
                 kind,

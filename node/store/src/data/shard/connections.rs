@@ -72,7 +72,13 @@ impl Connections {
     }
 
     /// Gives one of the gateway's links a seat on the shared link `conn`.
-    pub(super) fn seat(&mut self, conn: &Conn, seat: u32, link: u64) -> Result<(), Code> {
+    pub(super) fn seat(
+        &mut self,
+        conn: &Conn,
+        seat: u32,
+        link: u64,
+        turn: u32,
+    ) -> Result<(), Code> {
         if conn.role != PeerRole::Gateway {
             return Err(Code::Invalid);
         }
@@ -82,12 +88,14 @@ impl Connections {
                 .is_some_and(|first| first.name == conn.name)
         };
         let conn = conn.id;
-        self.lanes.seat(Lane { conn, seat }, link, is_same_peer)
+        self.lanes
+            .seat(Lane { conn, seat }, link, turn, is_same_peer)
     }
 
-    /// The connection that owns the channels of a seat, unless it has ended.
+    /// The connection that owns the channels of a seat, unless it has ended or is about to.
     pub(super) fn seated(&self, seat: Lane) -> Option<Rc<Conn>> {
         self.get(self.lanes.seated(seat)?)
+            .filter(|conn| !conn.is_closing())
     }
 
     /// The connection that owns the channels of `conn`: its link's lane 0, or itself.

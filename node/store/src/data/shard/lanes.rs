@@ -40,6 +40,8 @@ struct Link {
     key: u64,
     others: Vec<ConnId>,
     seat: Option<Lane>,
+    /// The gateway's number for that seat, among those of this link.
+    turn: u32,
     /// The lane of each unanswered request that did not arrive on lane 0.
     carriers: FxHashMap<RequestKey, Lane>,
 }
@@ -79,6 +81,7 @@ impl Lanes {
                     key,
                     others: Vec::new(),
                     seat: None,
+                    turn: 0,
                     carriers: FxHashMap::default(),
                 },
             );
@@ -95,7 +98,7 @@ impl Lanes {
     }
 
     /// Gives link `key` a seat on a shared link, in place of its last one. Repeating that changes
-    /// nothing.
+    /// nothing. A request with an earlier `turn` was delayed on another shared link, and is refused.
     ///
     /// # Errors
     /// The code to reply with.
@@ -103,6 +106,7 @@ impl Lanes {
         &mut self,
         seat: Lane,
         key: u64,
+        turn: u32,
         is_same_peer: impl Fn(ConnId) -> bool,
     ) -> Result<(), Code> {
         if let Some(owner) = self.seated(seat) {
@@ -110,6 +114,10 @@ impl Lanes {
             return is_repeated.then_some(()).ok_or(Code::Invalid);
         }
         let (owner, link) = self.find(key, is_same_peer)?;
+        if turn <= link.turn {
+            return Err(Code::Invalid);
+        }
+        link.turn = turn;
         if let Some(last) = link.seat.replace(seat) {
             self.owners.remove(&last);
         }
@@ -218,11 +226,18 @@ mod tests {
         let mut lanes = Lanes::default();
         lanes.join(FIRST, 7, 0, |_| true).unwrap();
         lanes.join(SECOND, 8, 0, |_| true).unwrap();
-        assert_eq!(lanes.seat(seat(1), 7, |_| false), Err(Code::NotAttached));
-        let asked = [(1, 7), (1, 7), (1, 8), (2, 8), (3, 7)];
+        assert_eq!(lanes.seat(seat(1), 7, 1, |_| false), Err(Code::NotAttached));
+        let asked = [(1, 7), (1, 7), (1, 8), (2, 8), (3, 7), (1, 7)];
         assert_eq!(
-            asked.map(|(number, key)| lanes.seat(seat(number), key, |_| true)),
-            [Ok(()), Ok(()), Err(Code::Invalid), Ok(()), Ok(())]
+            asked.map(|(number, key)| lanes.seat(seat(number), key, number, |_| true)),
+            [
+                Ok(()),
+                Ok(()),
+                Err(Code::Invalid),
+                Ok(()),
+                Ok(()),
+                Err(Code::Invalid)
+            ]
         );
         let owners = |lanes: &Lanes| [1, 2, 3].map(|number| lanes.seated(seat(number)));
         assert_eq!(owners(&lanes), [None, Some(SECOND), Some(FIRST)]);

@@ -24,7 +24,7 @@ impl Thread {
         let result = match request {
             Request::Ping => Ok(()),
             _ if seat == 0 => Err(Code::Invalid),
-            Request::Lane { link, .. } => self.conns.seat(via, seat, link),
+            Request::Lane { link, lane } => self.conns.seat(via, seat, link, lane),
             request if sharing::is_small(&request) => {
                 // Otherwise the volume's connection has ended, and so its requests get no reply.
                 if let Some(conn) = self.conns.seated(Lane { conn: via.id, seat }) {
