@@ -229,7 +229,7 @@ impl World {
         self.await_background_writes();
         self.check_equal();
         self.model.sweep(&mut self.env, &self.replicas);
-        self.read_everything();
+        self.read_everything_except(&[]);
     }
 
     /// A fold keeps its region dirty while it runs, and may begin at any time after a deletion
@@ -419,12 +419,17 @@ impl World {
         })
     }
 
-    pub(super) fn read_everything(&mut self) {
+    pub(super) fn read_everything_except(&mut self, skipped: &[u64]) {
         let Some(owner) = self.owner() else { return };
         let mut block = 0;
         let blocks = self.current().blocks;
         while block < blocks {
-            let count = 64.min(blocks - block);
+            let end = blocks.min(block + 64);
+            let count = (block..end).take_while(|it| !skipped.contains(it)).count() as u64;
+            if count == 0 {
+                block += 1;
+                continue;
+            }
             self.read(0, owner, block, count);
             if !self.run_until(10 * SECOND, |w| w.idle()) {
                 return self

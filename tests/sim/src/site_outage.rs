@@ -9,8 +9,14 @@
 //! | One of several, which crashed | 2 minutes |
 //! | Two or more, one of them without stamps, if the gateway's replay buffer is lost | At most 2 minutes |
 //! | Two or more | None beyond [`SERVED_WITHIN`] |
+//!
+//! A block of a clone's origin is *stranded* if only the absent nodes may have a good copy. A request
+//! for it may wait until they return (R12).
+
+use std::collections::BTreeSet;
 
 use proto::cluster::{REMOTE_LEASE_MS, VolumeInfo};
+use proto::id::VolumeId;
 use proto::limits::LEASE_MS;
 
 use super::checker::Checker;
@@ -191,13 +197,14 @@ impl World {
         let waits: Vec<Wait> = (0..volume.mirrors.len())
             .map(|mirror| self.expected_wait(outage, &volume, mirror))
             .collect();
+        let stranded = self.stranded_blocks(&outage.absent);
         self.env.log(|| format!("{outage:?}, with waits {waits:?}"));
         self.counters.site_outages += 1;
         let power_ons = self.counters.power_ons;
         let first_boot = self.inject_site_outage(outage);
         self.check_waits(outage, &waits, first_boot);
         if !waits.contains(&Wait::Endless) {
-            self.serve_without_absent_nodes();
+            self.serve_without_absent_nodes(&stranded);
         }
         self.work.set_paused(true);
         let may_lose_writes = (0..self.nodes.len())
@@ -207,6 +214,36 @@ impl World {
                 format!("R8: a loss is reported, but no survivor lost its cache: {outage:?}");
             self.env.fail(Checker::PowerOn, what);
         }
+    }
+
+    /// The stranded blocks of all volumes. Call it before the outage, so that md99's reaction to
+    /// the outage excuses nothing.
+    fn stranded_blocks(&self, absent: &[usize]) -> BTreeSet<(VolumeId, u64)> {
+        let volumes = self.model.volumes().iter();
+        volumes
+            .flat_map(|volume| (0..volume.blocks).map(|block| (volume.id, block)))
+            .filter(|(id, block)| {
+                self.model
+                    .may_await_origin(&self.replicas, *id, *block, absent)
+            })
+            .collect()
+    }
+
+    /// Whether a request for a stranded block is open, and every other open request may be queued
+    /// behind one. Locks and limits are per mirror (R4, R11).
+    fn awaits_only(&self, stranded: &BTreeSet<(VolumeId, u64)>) -> bool {
+        let mirror_of = |id, block| (id, self.model.volume(id).place(block).0);
+        let blocked: BTreeSet<(VolumeId, usize)> = self
+            .work
+            .open_ranges()
+            .flat_map(|(id, blocks)| stranded.range((id, blocks.start)..(id, blocks.end)))
+            .map(|(id, block)| mirror_of(*id, *block))
+            .collect();
+        !blocked.is_empty()
+            && self.work.open_ranges().all(|(id, mut blocks)| {
+                blocks.is_empty() && blocked.iter().any(|(volume, _)| *volume == id)
+                    || blocks.any(|block| blocked.contains(&mirror_of(id, block)))
+            })
     }
 
     /// Runs until a part of the load has been sent.
@@ -298,8 +335,8 @@ impl World {
         }
     }
 
-    /// The survivors answer the load and a read of every block.
-    fn serve_without_absent_nodes(&mut self) {
+    /// The survivors answer the load and a read of every block that is not stranded.
+    fn serve_without_absent_nodes(&mut self, stranded: &BTreeSet<(VolumeId, u64)>) {
         self.allow(LOAD);
         let is_done =
             |w: &mut Self| w.spent() && w.idle() && w.waits_for_nothing() && w.is_settled();
@@ -307,12 +344,19 @@ impl World {
         if self.recover_if_blocked() {
             self.run_until(ANSWERED_WITHIN, is_done);
         }
+        if self.awaits_only(stranded) {
+            // The final checks want the answers once the nodes have returned.
+            return self.env.log(|| "requests await stranded blocks".to_owned());
+        }
         if !is_done(self) {
             let what = "R8: requests wait although the survivors serve".to_owned();
             return self.env.fail(Checker::Waits, what);
         }
         self.work.set_paused(true);
-        self.read_everything();
+        let id = self.current().id;
+        let skipped = stranded.iter().filter(|(volume, _)| *volume == id);
+        let skipped: Vec<u64> = skipped.map(|(_, block)| *block).collect();
+        self.read_everything_except(&skipped);
     }
 
     /// Whether the owner has reconciled every mirror.

@@ -12,6 +12,7 @@
 //! | The same before layout 7, for any damaged block that no replica at all can verify | The block is no longer checked. | `check_recomputed` |
 //! | A replica with a damaged block lost that block's checksum with its map page | The block is no longer checked. | `check_recomputed` |
 //! | A disk lost a version in a snapshot area just before its node crashed, and no other in-sync replica can show that its copy is newer | The block is no longer checked. | `review_forgotten` |
+//! | Each replica of a clone's origin is on a node that stays off, or has a disk that damaged the block | The clone's requests for that block may wait. | `may_await_origin` |
 //! | Every copy of an unflushed write was damaged or lost with its cache | The write may be lost. | `lose_damaged_cached_blocks` |
 //!
 //! A dropped flush and a damaged header, list or dirty bitmap excuse nothing.
@@ -23,6 +24,7 @@ use client::mirror::Standing;
 use node::replica::layout::MAP_BLOCKS;
 use proto::frame::Request;
 use proto::id::{Epoch, Generation, ReplicaId, VolumeId};
+use proto::limits::BLOCK_SIZE;
 
 use super::Model;
 use super::images::Content;
@@ -598,6 +600,34 @@ impl Model {
                 .any(|(of, members)| *of == mirror && members.iter().all(is_damaged))
         };
         is_lost_here || self.may_inherit_damage(replicas, id, block)
+    }
+
+    /// Whether only the `absent` nodes may have a good copy of a block that a clone inherits. Its
+    /// reader then waits for them (R12). Every replica of the origin's mirror counts, in sync or not.
+    pub(crate) fn may_await_origin(
+        &self,
+        replicas: &Replicas,
+        clone: VolumeId,
+        block: u64,
+        absent: &[usize],
+    ) -> bool {
+        let volumes = &self.committed.volumes;
+        let origin = volumes.get(&clone).and_then(|it| it.snapshots.origin);
+        let Some(origin) = origin.filter(|it| block * BLOCK_SIZE < it.size) else {
+            return false;
+        };
+        let Some(info) = volumes.get(&origin.volume) else {
+            return false;
+        };
+        let volume = self.volume(origin.volume);
+        let (mirror, at) = volume.place(block);
+        let (away, present): (Vec<usize>, Vec<usize>) = info.mirrors[mirror]
+            .replicas
+            .iter()
+            .filter_map(|it| replicas.index_of(&it.id))
+            .partition(|it| absent.contains(&replicas[*it].node));
+        !away.is_empty() && present.iter().all(|it| volume.damage.may_lack(*it, at))
+            || self.may_await_origin(replicas, origin.volume, block, absent)
     }
 
     pub(crate) fn damaged_blocks(&self, replicas: &Replicas) -> Vec<u64> {

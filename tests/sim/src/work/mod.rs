@@ -137,6 +137,13 @@ impl Work {
         self.clients.iter().all(Option::is_none) && self.hosts.is_idle()
     }
 
+    /// The volume and the blocks of each client's request in flight. A flush and a comparison have
+    /// no blocks.
+    pub(crate) fn open_ranges(&self) -> impl Iterator<Item = (VolumeId, std::ops::Range<u64>)> {
+        let open = self.clients.iter().flatten();
+        open.map(|it| (it.volume, it.blocks.clone()))
+    }
+
     pub(crate) fn on_rollback(&mut self, volume: VolumeId) {
         self.hosts.forget_values(volume);
     }

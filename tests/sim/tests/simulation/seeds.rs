@@ -68,6 +68,18 @@ fn a_close_keeps_a_region_dirty_until_its_last_good_copy_has_spread() {
     assert!(total.joins > 0, "{total:?}");
 }
 
+/// A block of a clone's origin is damaged on one replica, and the node of the other stays off after
+/// an outage.
+#[test]
+fn a_clone_waits_for_the_only_good_copy_of_its_origins_block() {
+    let total = run(vec![270_106_363], |seed| {
+        Setup::drawn(seed, 300, &[])
+            .with_drawn_network(true)
+            .with_drawn_guest()
+    });
+    assert!(total.site_outages > 0, "{total:?}");
+}
+
 #[test]
 fn members_join_and_leave_under_faults() {
     let total = run((1..=12).collect(), |seed| {
