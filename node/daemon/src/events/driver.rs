@@ -129,7 +129,8 @@ async fn watch_damage(services: &Services, sender: &mpsc::Sender<Batch>) {
             let plural = if count == 1 { "" } else { "s" };
             let message = format!(
                 "the replica of volume {volume} on {node}/{pool} had {count} checksum \
-                 error{plural}; the gateway repairs such blocks from another replica"
+                 error{plural}; the gateway repairs such blocks from another replica, but a \
+                 snapshot's blocks need a scrub"
             );
             let event = ClusterEvent::new(Severity::Warning, EventKind::Repair, message)
                 .of_volume(volume)
