@@ -11,6 +11,10 @@ impl Mask {
     pub fn one(slot: usize) -> Self {
         Self(1 << slot)
     }
+    /// The slots before `count`.
+    pub fn first(count: usize) -> Self {
+        Self(((1u16 << count) - 1) as u8)
+    }
     pub fn contains(self, slot: usize) -> bool {
         self.0 >> slot & 1 == 1
     }

@@ -59,8 +59,8 @@ impl Latency {
         let sample = took_ms.min(MAX_SAMPLE_MS) as u32 * UNITS_PER_MS;
         self.average = (self.average * (AVERAGE_OVER - 1) + sample) / AVERAGE_OVER;
         self.expected = self.average.min(sample);
-        self.recent.rotate_left(1);
-        self.recent[RECENT_SAMPLES - 1] = sample;
+        let [_, older, newer] = self.recent;
+        self.recent = [older, newer, sample];
     }
 }
 

@@ -118,7 +118,7 @@ impl Replicas {
 
     /// Every slot, vacant or not.
     pub fn slots(&self) -> Mask {
-        (0..self.slots.len()).collect()
+        Mask::first(self.slots.len())
     }
 
     pub fn slot_of(&self, replica: ReplicaId) -> Option<usize> {
@@ -128,12 +128,13 @@ impl Replicas {
     }
 
     pub fn matching(&self, test: impl Fn(&Slot) -> bool) -> Mask {
-        self.slots
-            .iter()
-            .enumerate()
-            .filter(|(_, slot)| test(slot))
-            .map(|(index, _)| index)
-            .collect()
+        let mut found = Mask::EMPTY;
+        for (index, slot) in self.slots.iter().enumerate() {
+            if test(slot) {
+                found.insert(index);
+            }
+        }
+        found
     }
 
     /// The replicas that receive writes: attached members and joining replicas.
