@@ -3,7 +3,10 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::fmt;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::task::Poll;
 
 /// Asserts a numbered rule of `docs/design`, in release builds too:
 /// `assert_rule!(R2, condition, "what must hold")`.
@@ -58,6 +61,19 @@ pub fn contain<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_CONTAINED.set(was_contained);
     result.map_err(Panic::of)
+}
+
+/// Runs each poll of `task` under [`contain`].
+///
+/// # Errors
+/// If `task` panics. The unwinding has then dropped what it held.
+pub async fn contain_task<T>(task: impl Future<Output = T>) -> Result<T, Panic> {
+    let mut task = pin!(task);
+    poll_fn(|cx| match contain(|| task.as_mut().poll(cx)) {
+        Ok(poll) => poll.map(Ok),
+        Err(panic) => Poll::Ready(Err(panic)),
+    })
+    .await
 }
 
 /// Whether [`contain`] would catch a panic of this thread now. A daemon aborts on any other panic.
