@@ -105,6 +105,10 @@ pub trait BlockDevice {
     fn confirm(&self, sink: &Rc<dyn CompletionSink>, tag: u64) {
         self.submit(sink, tag, BlockRequest::Flush);
     }
+    /// A requester is panicking, so its requests are no longer ordered with later ones (R4). A
+    /// volume ends its session, and the next session fences those requests (R1).
+    #[doc(hidden)]
+    fn on_requester_panic(&self) {}
     /// Subscribes to the device's state.
     fn watch(&self) -> tokio::sync::watch::Receiver<DeviceState>;
     /// Bytes in one whole stripe, which has a chunk on every mirror.

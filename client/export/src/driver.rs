@@ -221,7 +221,8 @@ impl Export {
     }
 }
 
-/// One session's access to its volume. Dropping it ends the session.
+/// One session's access to its volume. Dropping it ends the session. A panic that drops it also ends
+/// the volume's session, because the arbiter and the reservations may be half changed.
 pub struct Path {
     export: Rc<Export>,
     number: u64,
@@ -280,6 +281,12 @@ impl Path {
 impl Drop for Path {
     fn drop(&mut self) {
         self.export.sessions.borrow_mut().remove(&self.number);
+        if std::thread::panicking() {
+            self.export.device.on_requester_panic();
+            if self.export.watch().borrow().gone {
+                return;
+            }
+        }
         self.export.step(Input::Disconnect {
             session: self.number,
         });

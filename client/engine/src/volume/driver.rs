@@ -342,7 +342,7 @@ impl Volume {
     /// Ends the session as a crash of the gateway would. The outputs of an unfinished step may break
     /// any rule, so none of them reaches a replica or a host.
     #[cold]
-    fn on_panic(&self, panic: &Panic) {
+    fn on_panic(&self, panic: &dyn std::fmt::Display) {
         tracing::error!(volume = %self.config.device.name, epoch = %self.config.epoch, reason = %panic, "session ended");
         self.has_panicked.set(true);
         self.inner.borrow_mut().deferred.clear();
@@ -919,6 +919,10 @@ impl BlockDevice for Volume {
             id,
             bytes,
         });
+    }
+
+    fn on_requester_panic(&self) {
+        self.on_panic(&"an internal check failed in a host's connection");
     }
 
     fn stripe_bytes(&self) -> u64 {

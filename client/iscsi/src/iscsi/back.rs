@@ -7,6 +7,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use proto_base::id::Epoch;
+use proto_base::invariant::contain_task;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::MissedTickBehavior;
 
@@ -118,7 +119,8 @@ impl Nexuses {
             inbox: nexus.inbox.clone(),
             outlet: self.outlet.clone(),
         };
-        tokio::task::spawn_local(self.target.clone().serve_nexus(route, initiator, resumed));
+        let session = self.target.clone().serve_nexus(route, initiator, resumed);
+        tokio::task::spawn_local(contain_task(session));
         // A nexus whose session has ended leaves only this reference to its inbox.
         self.by_number
             .retain(|_, nexus| Rc::strong_count(&nexus.inbox) > 1);

@@ -59,6 +59,26 @@ pub(super) struct Front {
 }
 
 impl Front {
+    fn new(initiator_timeout: Duration) -> Rc<Self> {
+        Rc::new(Self {
+            forwarder: Default::default(),
+            timeouts: Cell::new(Timeouts::of(initiator_timeout)),
+            inboxes: Default::default(),
+            requests: Default::default(),
+            scratch: Default::default(),
+        })
+    }
+
+    /// Forgets the link and all sessions, as a crash of this gateway would.
+    #[cold]
+    fn reset(&self) {
+        self.forwarder.take();
+        self.requests.take();
+        for inbox in self.inboxes.take().values() {
+            inbox.push(Event::AbandonCalls);
+        }
+    }
+
     fn step(&self, input: Input) {
         let mut outputs = self.scratch.take();
         self.forwarder
@@ -96,16 +116,19 @@ impl Front {
         inbox: Rc<Inbox>,
     ) -> Forwarded {
         self.inboxes.borrow_mut().insert(nexus, inbox);
-        self.step(Input::Login { nexus, initiator });
-        Forwarded {
+        // This comes first, so that a panic in the step drops it.
+        let forwarded = Forwarded {
             front: self.clone(),
             nexus,
             reported: None,
-        }
+        };
+        self.step(Input::Login { nexus, initiator });
+        forwarded
     }
 }
 
-/// One session's access to its front. Dropping it closes the nexus.
+/// One session's access to its front. Dropping it closes the nexus. A panic that drops it resets the
+/// front, because the forwarder may be half changed.
 pub(super) struct Forwarded {
     front: Rc<Front>,
     nexus: u64,
@@ -136,7 +159,11 @@ impl Forwarded {
 impl Drop for Forwarded {
     fn drop(&mut self) {
         self.front.inboxes.borrow_mut().remove(&self.nexus);
-        self.front.step(Input::Logout { nexus: self.nexus });
+        if std::thread::panicking() {
+            self.front.reset();
+        } else {
+            self.front.step(Input::Logout { nexus: self.nexus });
+        }
     }
 }
 
@@ -168,14 +195,7 @@ pub async fn run(
     mut commands: mpsc::UnboundedReceiver<FrontCommand>,
     state: watch::Sender<Option<LinkState>>,
 ) {
-    let timeouts = Cell::new(Timeouts::of(initiator_timeout));
-    let front = Rc::new(Front {
-        forwarder: Default::default(),
-        timeouts,
-        inboxes: Default::default(),
-        requests: Default::default(),
-        scratch: Default::default(),
-    });
+    let front = Front::new(initiator_timeout);
     let device = watch::Sender::new(DeviceState {
         power_on: 0,
         own_lost: 0,
@@ -208,7 +228,7 @@ pub async fn run(
                     }
                 }
             },
-            Some(login) = logins.recv() => drop(tokio::task::spawn_local(target.clone().serve_at(login, Some(front.clone())))),
+            Some(login) = logins.recv() => target.clone().spawn_session(login, Some(front.clone())),
             command = commands.recv(), if !is_closing => match command {
                 Some(FrontCommand::Link(Link { requests, replies, local, held })) => {
                     front.step(Input::Linked { local });
@@ -241,3 +261,6 @@ pub async fn run(
         state.send_if_modified(|known| std::mem::replace(known, current) != current);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -10,9 +10,11 @@ use client_export::Host;
 use client_export::logins::{Admitted, Logins};
 pub use client_export::logins::{MAX_SESSIONS, SessionStatus};
 use proto_base::id::VolumeId;
+use proto_base::invariant::contain_task;
 use proto_cluster::cluster::{FailoverOptions, NexusId, ScsiOptions};
 use tokio::net::TcpStream;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_local;
 
 use super::connection::{Connection, Event, Inbox, ResetBarrier};
 use super::front::Front;
@@ -171,13 +173,30 @@ impl Target {
         self.serve_at(login, None).await;
     }
 
+    /// Serves each session that arrives, on this thread. It is not `async`, so that the connections
+    /// are compiled in this crate.
+    #[doc(hidden)]
+    pub fn spawn_sessions(self: Rc<Self>, mut logins: mpsc::UnboundedReceiver<LoggedIn>) {
+        spawn_local(async move {
+            while let Some(login) = logins.recv().await {
+                self.clone().spawn_session(login, None);
+            }
+        });
+    }
+
+    /// A panic in the session drops its [`Path`] and its access to `front`. Those discard what the
+    /// session has shared with others.
+    pub(super) fn spawn_session(self: Rc<Self>, login: LoggedIn, front: Option<Rc<Front>>) {
+        spawn_local(contain_task(self.serve_at(login, front)));
+    }
+
     /// Like [`Self::serve`]. With `front`, the session forwards its commands.
     ///
     /// 1. The login is refused if the target is closing or full.
     /// 2. The sessions that this one replaces end, and the device finishes their commands (R4).
     /// 3. Only then is the last Login Response queued. The initiator cannot repeat a write earlier.
     /// 4. The session stays registered until its own commands have ended, even after a revocation.
-    pub(super) async fn serve_at(self: Rc<Self>, login: LoggedIn, front: Option<Rc<Front>>) {
+    async fn serve_at(self: Rc<Self>, login: LoggedIn, front: Option<Rc<Front>>) {
         let LoggedIn {
             stream,
             mut response,

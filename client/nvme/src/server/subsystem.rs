@@ -13,6 +13,7 @@ use client_block::block::{BlockDevice, DeviceState};
 use client_export::logins::{Logins, SessionStatus, Transport};
 use client_export::table::SessionTable;
 use client_export::{Export, Host};
+use proto_base::invariant::contain_task;
 use proto_cluster::cluster::{NexusId, ScsiOptions};
 use tokio::sync::watch;
 use tokio::task::spawn_local;
@@ -169,7 +170,8 @@ impl Subsystem {
         let table = listing.table.clone();
         let namespace = listing.namespace.clone();
         spawn_local(async move {
-            self.run_controller(arrival, table, namespace).await;
+            // A panic drops the controller's path, which ends the volume's session.
+            let _ = contain_task(self.run_controller(arrival, table, namespace)).await;
             // Another controller of the host may have been standing by.
             self.refresh();
         });

@@ -1,4 +1,4 @@
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -10,6 +10,7 @@ use client_block::block::{
 };
 use client_export::access::Policy;
 use client_export::table::SessionTable;
+use proto_base::invariant::is_contained;
 use proto_cluster::cluster::VolumeAccess;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -27,6 +28,8 @@ const NQN: &str = "nqn.2026-11.io.md99:tank";
 struct Device {
     held: RefCell<Vec<(Rc<dyn CompletionSink>, u64)>>,
     state: watch::Sender<DeviceState>,
+    /// A request panics in its controller's task, if that panic is contained.
+    panics: Cell<bool>,
 }
 
 impl Device {
@@ -49,10 +52,17 @@ impl BlockDevice for Device {
     }
 
     fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, _: BlockRequest) {
+        if self.panics.get() && is_contained() {
+            panic!("the request fails a check");
+        }
         self.held.borrow_mut().push((sink.clone(), tag));
     }
 
     fn abort(&self, _: &Rc<dyn CompletionSink>, _: u64) {}
+
+    fn on_requester_panic(&self) {
+        self.state.send_modify(|state| state.gone = true);
+    }
 
     fn watch(&self) -> watch::Receiver<DeviceState> {
         self.state.subscribe()
@@ -77,6 +87,7 @@ async fn with_target(power_on: u64, test: impl AsyncFnOnce(Target)) {
         });
         let device = Rc::new(Device {
             held: RefCell::default(),
+            panics: Cell::new(false),
             state,
         });
         let table = SessionTable::default();
@@ -143,6 +154,29 @@ async fn reconnect_waits_for_the_writes_of_the_earlier_controller() {
         assert!(!second.is_finished());
         target.device.complete_all();
         second.await.unwrap().unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_panic_in_a_controller_ends_the_volumes_session_and_no_other_controller() {
+    with_target(0, async |target| {
+        let connect = async || Controller::connect(target.addr, &Options::new(NQN)).await;
+        let failing = connect().await.unwrap();
+        let other = connect().await.unwrap();
+        target.device.panics.set(true);
+        assert!(
+            failing
+                .write(0, Bytes::from(vec![1; 512]), false)
+                .await
+                .is_err()
+        );
+        assert!(target.device.watch().borrow().gone);
+        other
+            .wait_for(|namespace| namespace.ana == Ana::Inaccessible)
+            .await
+            .unwrap();
+        assert_eq!(target.service.sessions().len(), 1);
     })
     .await;
 }

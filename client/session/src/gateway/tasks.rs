@@ -9,7 +9,6 @@ use client_engine::volume::{Volume, VolumeCommand};
 use client_iscsi::forward::LinkState;
 use client_iscsi::iscsi::front::{self, FrontCommand};
 use client_iscsi::iscsi::server::LoggedIn;
-use client_iscsi::iscsi::target::Target;
 use futures::future::BoxFuture;
 use proto_cluster::cluster::VolumeInfo;
 use proto_tls::tls::Tls;
@@ -29,15 +28,6 @@ pub fn spawn_volume(
     commands: mpsc::UnboundedReceiver<VolumeCommand>,
 ) -> JoinHandle<()> {
     spawn_local(volume.run(commands))
-}
-
-/// Serves each iSCSI session that arrives, on this thread.
-pub fn spawn_target(target: Rc<Target>, mut logins: mpsc::UnboundedReceiver<LoggedIn>) {
-    spawn_local(async move {
-        while let Some(login) = logins.recv().await {
-            spawn_local(target.clone().serve(login));
-        }
-    });
 }
 
 /// Runs the volume's front on the thread that its id selects. See [`front::run`].

@@ -136,6 +136,11 @@ fn a_panic_in_a_hosts_request_ends_only_its_session() {
 }
 
 #[test]
+fn a_panic_in_a_hosts_connection_ends_only_its_session() {
+    assert_only_one_session_ends(|rig| rig.volume.on_requester_panic());
+}
+
+#[test]
 fn a_panic_in_the_volumes_task_ends_only_its_session() {
     assert_only_one_session_ends(|rig| {
         let command = VolumeCommand::SetDecided {

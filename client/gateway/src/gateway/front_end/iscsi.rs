@@ -17,7 +17,6 @@ use client_iscsi::iscsi::server::{LoggedIn, PendingTargets, Registry};
 use client_iscsi::iscsi::target::{SessionStatus, Target};
 use client_iscsi::scsi::LogicalUnit;
 use client_session::gateway::link_listener::{LinkListener, LinkListeners};
-use client_session::gateway::tasks;
 use futures::future::LocalBoxFuture;
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::{
@@ -139,7 +138,7 @@ impl FrontEnd for Iscsi {
                 target.refuse_sessions();
             }
             acceptor.start(target.clone());
-            tasks::spawn_target(target.clone(), arriving);
+            target.clone().spawn_sessions(arriving);
             target
         };
         Some((Box::new(offer), Box::new(start)))
