@@ -7,13 +7,10 @@
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
-use std::future::poll_fn;
-use std::pin::pin;
 use std::rc::{Rc, Weak};
-use std::task::Poll;
 
 use proto_base::id::NodeId;
-use proto_base::invariant::contain;
+use proto_base::invariant::contain_task;
 use proto_frame::frame::sharing::{LAST_SEAT, split_channel, volume_for_thread};
 use proto_frame::frame::{Encoded, Header, Kind, Reply};
 use proto_frame::runtime::wakeup::{LocalNotify, when_woken};
@@ -180,13 +177,13 @@ impl SharedLink {
 
     /// Carries frames until the connection fails or the last seat is free.
     async fn run(self: Rc<Self>) {
-        let mut carrying = pin!(self.carry());
-        let failed = poll_fn(|cx| match contain(|| carrying.as_mut().poll(cx)) {
-            Ok(Poll::Pending) => Poll::Pending,
-            Ok(Poll::Ready(Err(LinkError::Silent(ms)))) => Poll::Ready(Loss::Silent(ms)),
-            Ok(Poll::Ready(Err(error))) => Poll::Ready(Loss::Other(error.to_string())),
-            Err(panic) => Poll::Ready(Loss::Other(panic.to_string())),
-        });
+        let failed = async {
+            match contain_task(self.carry()).await {
+                Ok(Err(LinkError::Silent(ms))) => Loss::Silent(ms),
+                Ok(Err(error)) => Loss::Other(error.to_string()),
+                Err(panic) => Loss::Other(panic.to_string()),
+            }
+        };
         tokio::select! {
             biased;
             () = self.emptied.notified() => {}
