@@ -3,6 +3,7 @@
 
 use v5.36;
 
+use File::Path qw(make_path remove_tree);
 use File::Temp qw(tempdir);
 use JSON::PP;
 use Test::More;
@@ -13,6 +14,7 @@ use MD99::Util qw(read_file write_file);
 my $dir = tempdir(CLEANUP => 1);
 local $MD99::Util::RUN_DIR = $dir;
 local $PVE::Storage::Custom::MD99Plugin::TOKEN_DIR = $dir;
+local $MD99::Guests::NODES_DIR = "$dir/nodes";
 write_file("$dir/tank.pw", 'token');
 
 my $INITIATOR = 'iqn.2026-01.test:a';
@@ -29,19 +31,24 @@ my sub connection (@addresses) {
 }
 
 # Activates a disk. `near` is the answer to the request for a move, and `later` is the connection once it has been sent. With
-# `is_silent`, that request takes all of the activation's time. Returns the `portals` of the login, the `changes` that the API
-# received, the `near` request and the `warnings`.
+# `is_silent`, that request takes all of the activation's time. The hosts in `admitted` are on the access list, and `sessions`
+# is the answer that lists the sessions. Returns the `portals` of the login, the `changes` that the API received, the `near`
+# request and the `warnings`.
 my sub activate (%case) {
     my %result = (warnings => q{});
-    my %volume = (name => 'pve-1', iqn => 'iqn.x:pve-1', size_bytes => 4096, labels => {}, read_only => $case{read_only});
+    my %volume = (name => 'pve-1', iqn => 'iqn.x:pve-1', size_bytes => 4096, read_only => $case{read_only});
+    $volume{labels} = { 'proxmox/disk' => 'vm-1-disk-0' };
+    my @entries = map { +{ initiator => "iqn.2026-01.test:$_", chap_user => $_ } } ($case{admitted} // [])->@*;
     # Each request is sent from a child process, so files record them.
     write_file("$dir/$_", q{}) for qw(changes near);
     no warnings qw(once redefine);    ## no critic (ProhibitNoWarnings)
     local *HTTP::Tiny::request = sub ($, $method, $url, $request) {
         my ($route) = $url =~ m{/api/v1/volumes(?:/pve-1/(\w+))?};
-        write_file("$dir/changes", read_file("$dir/changes") . " $route") if $method ne 'GET';
+        my $change = $method eq 'DELETE' ? 'revoke-' . $url =~ s/.*%3A//r : $route;
+        write_file("$dir/changes", read_file("$dir/changes") . " $change") if $method ne 'GET';
+        return $case{sessions} // answer(200, { items => [] }) if $url =~ m{/sessions};
         return answer(200, { items => [\%volume] }) if !$route;
-        return answer(200, { initiators => [] }) if $route eq 'access';
+        return answer(200, { initiators => \@entries }) if $route eq 'access';
         return -s "$dir/near" ? $case{later} // connection(@AFTER) : connection(@BEFORE) if $route eq 'connection';
         write_file("$dir/near", $request->{content});
         return $case{near};
@@ -75,9 +82,39 @@ subtest 'a start' => sub {
 };
 
 subtest 'other activations' => sub {
-    ok activate(near => connection(@AFTER), migrated_from => 'b')->{near}{migrating}, 'a live migration says so';
+    my $migration = activate(near => connection(@AFTER), migrated_from => 'b');
+    ok $migration->{near}{migrating}, 'a live migration says so';
+    is_deeply $migration->{changes}, [qw(near access near)], 'it also asks before its admission';
     is_deeply activate(is_attached => 1)->{changes}, [], 'an attached disk is not moved';
     is_deeply activate(read_only => 1)->{changes}, ['access'], 'a template is not moved';
+};
+
+# Gives the hosts a, b and c only these guests. The keys are files below a host's directory, and the values are disks.
+my sub place_guests (%disks) {
+    remove_tree("$dir/nodes");
+    make_path(map { ("$dir/nodes/$_/qemu-server", "$dir/nodes/$_/lxc") } qw(a b c));
+    write_file("$dir/nodes/$_", "scsi0: tank:$disks{$_},size=4K\n") for keys %disks;
+    return;
+}
+
+subtest 'hosts that have stayed admitted' => sub {
+    my $changes = sub (%case) { join q{ }, activate(near => connection(@AFTER), admitted => [qw(a b)], %case)->{changes}->@* };
+    my %here = ('a/qemu-server/1.conf' => 'vm-1-disk-0');
+    place_guests(%here, 'b/qemu-server/2.conf' => 'vm-1-disk-01');
+    is $changes->(), 'access revoke-b near', 'a failover revokes the former host before the move';
+    is $changes->(admitted => [qw(backup ..)]), 'access near', 'a host outside Proxmox stays';
+    is $changes->(sessions => answer(200, { items => [{ initiator => 'iqn.2026-01.test:b' }] })), 'access near',
+        'a host with a session stays';
+    my $blind = activate(near => connection(@AFTER), admitted => ['b'], sessions => problem(503, 'unavailable'));
+    is_deeply $blind->{changes}, [qw(access near)], 'a host stays while the sessions are unknown';
+    like $blind->{warnings}, qr/a former host may stay admitted to pve-1/, "the task's log has a warning";
+
+    place_guests(%here, 'b/lxc/2.conf' => 'vm-1-disk-0');
+    is $changes->(), 'access near', 'a host stays whose guest shares the disk';
+    place_guests('c/qemu-server/1.conf' => 'vm-1-disk-0');
+    is $changes->(), 'access near', "a host that reads another host's disk revokes nothing";
+    is $changes->(admitted => [qw(b c)], migrated_from => 'c'), 'near access revoke-b near',
+        'a migration revokes the crashed target of an earlier one, and keeps its source';
 };
 
 subtest 'a cluster without the route' => sub {

@@ -13,6 +13,7 @@ use List::Util qw(first head);
 use Sys::Hostname qw(hostname);
 
 use MD99::Api;
+use MD99::Guests;
 use MD99::Initiator;
 use MD99::Util qw(checked random_hex);
 
@@ -32,6 +33,8 @@ my $SECTOR_BYTES = 512;
 my $MIN_STRIPED_BYTES = 1 << 30;
 # The API takes at most 15 s to move a volume, and as long to undo a move that has failed.
 my $MOVE_TIMEOUT_S = 40;
+# The API waits up to 15 s for a gateway to enforce an access list.
+my $REVOKE_TIMEOUT_S = 20;
 # The API takes this many names and addresses of a host.
 my $MAX_HOST_NAMES = 64;
 
@@ -227,10 +230,14 @@ sub activate ($self, $disk, $snapshot, $is_migrating) {
         exact_bytes => with_exact_size($volume)->{exact_bytes},
     );
     my $admit = sub (@secrets) {
-        # The cluster prepares a migration only for a host that is admitted.
-        my $terms = $self->_admit($volume, @secrets);
+        my $entries = $self->{api}->request(GET => url($volume, 'access'))->{initiators};
+        # The owner can catch up with an earlier migration only before this host is admitted. The partner changes only afterwards.
+        $self->_export_near($volume, $is_migrating) if $is_migrating && !$volume->{read_only};
+        my $terms = $self->_admit($volume, $entries, @secrets);
         # No guest runs from a template or a view.
-        my @moved = $volume->{read_only} ? () : $self->_export_near($volume, $is_migrating);
+        return $terms if $volume->{read_only};
+        $self->_revoke_former_hosts($volume, $entries, $is_migrating);
+        my @moved = $self->_export_near($volume, $is_migrating);
         $target{portals} = \@moved if @moved;
         return $terms;
     };
@@ -289,9 +296,8 @@ sub _view ($self, $volume, $snapshot) {
 }
 
 # The CHAP user is the host's name, which lets errors name the host behind a session.
-sub _admit ($self, $volume, $secret, $target_secret) {
+sub _admit ($self, $volume, $entries, $secret, $target_secret) {
     my ($initiator, $host) = (MD99::Initiator::name(), this_host());
-    my $entries = $self->{api}->request(GET => url($volume, 'access'))->{initiators};
     if (my $twin = first { $_->{initiator} eq $initiator && ($_->{chap_user} // $host) ne $host } @$entries) {
         die "md99: the hosts $host and $twin->{chap_user} share the initiator name $initiator; give one of them another "
             . "in /etc/iscsi/initiatorname.iscsi, and restart its iscsid\n";
@@ -299,6 +305,25 @@ sub _admit ($self, $volume, $secret, $target_secret) {
     my $terms = { chap => { user => $host, secret => $secret }, mutual_chap => { user => 'md99', secret => $target_secret } };
     $self->{api}->request(PUT => url($volume, access => $initiator), $terms);
     return $terms;
+}
+
+# A host that has crashed stays admitted, which keeps the owner from following the guest. Its entry is removed once it has
+# neither the guest nor a session. Only the guest's host or the target of its migration does that, because any other host could
+# meet a target that has yet to log in. This never dies.
+sub _revoke_former_hosts ($self, $volume, $entries, $is_migrating) {
+    my ($disk, $initiator) = ($volume->{labels}{$DISK_LABEL}, MD99::Initiator::name());
+    my @former = grep { $_->{initiator} ne $initiator && !(MD99::Guests::has_disk($_->{chap_user} // q{}, $disk) // 1) } @$entries;
+    return if !@former || !($is_migrating || MD99::Guests::has_disk(this_host(), $disk));
+    my $api = $self->{api}->with_own_deadline($REVOKE_TIMEOUT_S);
+    my $is_done = eval {
+        my %is_logged_in = map { $_->{initiator} => 1 } $api->list('/sessions', volume => $volume->{name});
+        for my $entry (grep { !$is_logged_in{ $_->{initiator} } } @former) {
+            $api->request(DELETE => url($volume, access => $entry->{initiator}), undef, allow => ['not-found']);
+        }
+        1;
+    };
+    warn "md99: a former host may stay admitted to $volume->{name}: " . ($@ =~ s/\Amd99: //r) if !$is_done;
+    return;
 }
 
 # Asks the cluster to use this host's gateway, and returns the volume's portals afterwards, or nothing if they are unknown.
