@@ -241,6 +241,8 @@ mutants! {
     CompareRepeated: "HA", "forward/forwarder", "a COMPARE AND WRITE of unknown outcome is repeated";
     UnconfirmedOverwritten: "HA", "forward/write_order", "a write overwrites one that the partner may still repeat";
     OverwrittenRepeated: "HA", "forward/forwarder", "a write of unknown outcome is repeated although another may have followed it";
+    SwapDuringMigration: "HA", "owners", "an owner follows a host although a second host is admitted";
+    SwapsNeverSlowDown: "HA", "healing/owners", "a gateway that keeps losing a volume gets it back as soon each time";
     RestartedNodesBelieved: "HA", "forward/standby", "the partner takes over because nodes that lost power have not heard the owner yet";
     NewLeaderBelieved: "HA", "forward/standby", "the partner takes over from an unheard owner although the nodes have lost their caches";
     CutOffOwnerReplaced: "HA", "forward/standby", "an owner that refuses links for lack of a lease counts as dead";

@@ -71,6 +71,7 @@ checkers! {
     Reconnected: "R4: an NVMe host's new controller serves no I/O while the device has requests of its earlier one";
     Forwarded: "through either gateway, a command fails only as its reservation says, COMPARE AND WRITE never meets its \
         own write, and no session outlives its link within one epoch";
+    Follows: "an owner follows its host, but never while two hosts are admitted, and not back and forth";
     MembersAgree: "raft members that have applied the same entries have the same state";
     Voters: "the voters change by joint consensus, have caught up, replace a dead voter, and settle after healing";
     Removed: "a removed member held no replica, its messages are refused, and its id is not reused";

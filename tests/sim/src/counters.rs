@@ -44,8 +44,6 @@ pub struct Counters {
     pub repeated: u64,
     /// A partner's requests to take over.
     pub take_overs: u64,
-    /// Swaps of roles that the leader proposed, to follow the hosts.
-    pub automatic_swaps: u64,
     /// NVMe controllers that were still connected when their host reconnected, and those that still
     /// had requests.
     pub replaced_controllers: u64,
@@ -118,7 +116,6 @@ impl Counters {
             (&mut self.removals, other.removals),
             (&mut self.forwarded, other.forwarded),
             (&mut self.take_overs, other.take_overs),
-            (&mut self.automatic_swaps, other.automatic_swaps),
             (&mut self.repeated, other.repeated),
             (&mut self.replaced_controllers, other.replaced_controllers),
             (&mut self.busy_controllers, other.busy_controllers),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::faults::Fault;
 use super::features::Feature;
-use super::pair::PairFault;
+use super::pair::{AUTOMATIC_SWAP, PairFault};
 use super::relay::RELAY_FAULTS;
 use super::world::World;
 
@@ -29,6 +29,7 @@ fn names() -> BTreeSet<&'static str> {
     let features = Feature::TABLE.map(|(_, name, _)| name);
     faults
         .chain(PairFault::ALL.map(PairFault::name))
+        .chain([AUTOMATIC_SWAP])
         .chain(RELAY_FAULTS)
         .chain(features)
         .collect()
@@ -50,7 +51,9 @@ fn is_possible((a, b): NamePair) -> bool {
             .any(|row| (row.0, row.1) == (feature, name))
     };
     let needs_partner = |name| {
-        is(name, Feature::TwoGateways) || PairFault::ALL.map(PairFault::name).contains(&name)
+        is(name, Feature::TwoGateways)
+            || name == AUTOMATIC_SWAP
+            || PairFault::ALL.map(PairFault::name).contains(&name)
     };
     ![(a, b), (b, a)]
         .into_iter()

@@ -96,7 +96,7 @@ pub use net::Party;
 pub use oracle::history;
 use oracle::rng;
 pub use outages::Stop;
-pub use pair::{Dropped, Outage, PairFault, Partition, StopTally};
+pub use pair::{Dropped, Outage, PairFault, Partition, SCRIPTED_WAIT_MS, StopTally};
 pub use relay::RelaySetup;
 pub use run::{Failure, Outcome, run_scenario, run_seed, run_story};
 pub use setup::Setup;

@@ -246,7 +246,7 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                         return;
                     }
                     let mut setup = if args.partitions {
-                        Setup::three_hosts(seed)
+                        Setup::three_hosts(seed).with_drawn_guest()
                     } else if args.fixed {
                         Setup::with_features(seed, args.ops, &args.required)
                     } else {

@@ -346,6 +346,8 @@ pub fn plan(mutant: Mutant) -> Plan {
             world.setup.pair = true;
             world.survive_partition(pair::Partition::OWNER_WITHOUT_DATA);
         }),
+        Mutant::SwapDuringMigration => plan(&[Follows]).partition(World::keep_two_hosts_admitted),
+        Mutant::SwapsNeverSlowDown => plan(&[Follows]).partition(World::flap_the_links_of_a_guest),
         Mutant::OneLeftOut => plan(&[Quiet]).only(&[TakeOver]).single(),
         Mutant::SilentLoss => plan(&[Register]).only(&[PowerCutAll, TakeOver, KillGateway]),
         Mutant::FlushAtOnce | Mutant::FlushSkipsWrites => plan(&[Durable]),
@@ -711,6 +713,9 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     if mutant == Mutant::OldGatewayInLease {
         setup.tuning.skips_flushes = true;
         setup.tuning.old_gateway = Some(1);
+    }
+    if plan.meant == [Checker::Follows] {
+        setup = setup.with_guest(pair::SCRIPTED_WAIT_MS);
     }
     if plan.scattered {
         setup = setup.with_scattered_writes();

@@ -196,3 +196,53 @@ fn gateways_span_two_sites_and_rebalance_mends_a_pair_in_one() {
     assert_eq!(servers.gateways(), [json!("east1"), json!("west1")]);
     cluster.wait_status_says("survives the loss of any one zone");
 }
+
+/// Every volume gets the default replicas and the cluster's choice of gateways.
+async fn survive_the_loss_of(zone: &str) {
+    const NAMES: [&str; 4] = ["east1", "east2", "west1", "west2"];
+    let mut servers = Servers::start(&NAMES);
+    let data = Bytes::from(vec![7; 4096]);
+    let mut portals = Vec::new();
+    for volume in ["a", "b", "c", "d"] {
+        let create = [
+            "create-volume",
+            volume,
+            "--size=4MiB",
+            "--stripes=1",
+            "--ha",
+        ];
+        servers.cluster.ok(&create);
+        let shown = servers.cluster.volume(volume);
+        let is_survivor = |name: &&str| {
+            !name.starts_with(zone) && (shown["export"] == *name || shown["partner"] == *name)
+        };
+        let survivor = NAMES.iter().position(is_survivor);
+        let portal = servers.address(survivor.expect("a gateway in each zone"), 3);
+        let session = wait_login(portal, &Options::new(iqn(volume))).await;
+        session.write(0, data.clone(), true).await.unwrap();
+        portals.push((volume, portal));
+    }
+    let cluster = &servers.cluster;
+    cluster.wait_status_says("survives the loss of any one zone");
+
+    servers.kill(|name| name.starts_with(zone));
+    for (volume, portal) in portals {
+        wait_for("an owner in the other zone", || {
+            let owner = servers.cluster.volume(volume)["export"].clone();
+            (!owner.as_str()?.starts_with(zone)).then_some(())
+        });
+        let session = wait_login(portal, &Options::new(iqn(volume))).await;
+        assert_eq!(session.read(0, 8).await.unwrap(), data);
+        session.write(8, data.clone(), true).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_pair_survives_the_first_zone() {
+    survive_the_loss_of("east").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_pair_survives_the_second_zone() {
+    survive_the_loss_of("west").await;
+}

@@ -238,6 +238,8 @@ impl Admin {
                     ))
                     .step(NextStep::list_of(Objects::Initiators, name)));
             }
+            // This comes first, so that a repeated request finds the migration again.
+            self.cancel_migration(&volume, initiator).await;
             let revoked = self.control.revoke_initiator(volume.id, initiator).await;
             let revision = revoked
                 .map_err(|error| Error::control(&format!("revoking {initiator}"), &error))?;

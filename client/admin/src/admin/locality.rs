@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
-use proto_cluster::cluster::{AccessEntry, ClusterStatus, LocalityChange, VolumeInfo};
-use proto_placement::owners::{NearMove, NearRequest, near_move, owner_swaps};
+use proto_cluster::cluster::{
+    AccessEntry, ClusterStatus, FailoverChange, LocalityChange, OptionsChange, VolumeInfo,
+};
+use proto_placement::owners::{NearMove, NearRequest, near_move, owner_swaps, partner_to_restore};
 use proto_placement::stops::{Daemons, Logins, is_gateway_up};
 use tokio::time::timeout;
 
@@ -119,6 +121,41 @@ impl Admin {
         let locality = LocalityChange::automatic(now);
         // The first failure has been reported, and the login shows whether the volume is served.
         let _ = self.export_in_time(now, &owner, partner, locality).await;
+    }
+
+    /// Gives the volume its former partner if `leaving` is the target of a migration. A revocation
+    /// follows, so this neither waits for the gateways nor fails.
+    pub(super) async fn cancel_migration(&self, before: &VolumeInfo, leaving: &str) {
+        let is_target = |volume: &VolumeInfo| {
+            let migration = volume.options.locality.migration.as_ref();
+            migration.is_some_and(|it| it.initiator == leaving)
+        };
+        if !is_target(before) {
+            return;
+        }
+        let Ok(status) = self.status_with_gateways().await else {
+            return;
+        };
+        let Some(volume) = status.view.volume(before.id).filter(|it| is_target(it)) else {
+            return;
+        };
+        let Some(former) = partner_to_restore(&status, volume) else {
+            return;
+        };
+        let change = OptionsChange {
+            failover: FailoverChange {
+                partner: Some(former.to_owned()),
+                ..FailoverChange::default()
+            },
+            locality: LocalityChange::automatic(volume),
+            ..OptionsChange::default()
+        };
+        if let Err(error) = self.control.change_options(volume.id, change).await {
+            self.emit(Event::Warning(Warning::NotMoved {
+                volume: volume.name.clone(),
+                cause: error.to_string(),
+            }));
+        }
     }
 
     /// The swaps that [`Self::spread_owners`] would make.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use node_metadata::Command;
 use proto_base::id::{Epoch, VolumeId};
+use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 use proto_placement::owners::{is_settled, local_partner};
@@ -153,8 +154,10 @@ impl OwnerMover {
     /// How often the volume has been swapped to its present partner.
     fn earlier_swaps(&self, volume: &VolumeInfo) -> u32 {
         let past = self.past.get(&volume.id);
-        past.filter(|it| volume.partner() == Some(&it.to))
-            .map_or(0, |it| it.count)
+        past.filter(|it| {
+            volume.partner() == Some(&it.to) && !mutant::is(Mutant::SwapsNeverSlowDown)
+        })
+        .map_or(0, |it| it.count)
     }
 
     /// A gateway that keeps losing the volume waits ever longer, so that the owner settles.

@@ -130,7 +130,7 @@ impl Metadata {
             entries,
         };
         if has_other_names {
-            super::options::locality::follow_hosts(self, &mut changed);
+            super::options::locality::follow_hosts(&mut changed);
         }
         change.set(self.volumes.get_mut(id)?, changed);
         Ok(Answer::Done)

@@ -2,7 +2,7 @@
 //! `docs/design/locality.md`.
 //!
 //! - here: whether an owner is local, and whether the roles may be swapped;
-//! - `near`: the gateways for a host that is about to log in;
+//! - `near`: the gateways for a host that is about to log in, and after a cancelled migration;
 //! - `balance`: the swaps that even out the owners.
 
 mod balance;
@@ -10,10 +10,11 @@ mod near;
 #[cfg(test)]
 mod tests;
 
+use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::*;
 
 pub use self::balance::{OwnerSwap, owner_swaps};
-pub use self::near::{NearMove, NearRequest, near_move, possible_gateways};
+pub use self::near::{NearMove, NearRequest, near_move, partner_to_restore, possible_gateways};
 use crate::stops::{is_gateway_up, ready_partner};
 use crate::verdict::{Verdict, Verdicts, hand_over_risk};
 
@@ -56,7 +57,9 @@ fn partner_to_promote<'a>(
     let owner = volume.export.as_deref()?;
     // A live restore needs its repository, and a share's clients pause for a grace period.
     let is_tied = volume.snapshots.restore.is_some() || volume.share().is_some();
-    if is_tied || volume.has_fixed_owner() || volume.access.entries.len() > 1 {
+    let has_several_hosts =
+        volume.access.entries.len() > 1 && !mutant::is(Mutant::SwapDuringMigration);
+    if is_tied || volume.has_fixed_owner() || has_several_hosts {
         return None;
     }
     let partner = ready_partner(status, volume).ok()?;
@@ -76,10 +79,7 @@ pub fn local_partner<'a>(
     verdicts: &Verdicts,
     volume: &'a VolumeInfo,
 ) -> Option<&'a str> {
-    let [entry] = &volume.access.entries[..] else {
-        return None;
-    };
-    let is_wanted = entry.initiator != ANY_INITIATOR
+    let is_wanted = volume.access.entries.first()?.initiator != ANY_INITIATOR
         && has_local_login(status, volume, volume.partner()?) == Some(true)
         && is_owner_local(status, volume) == Some(false);
     if !is_wanted {

@@ -1,11 +1,11 @@
-//! The gateways for a host that is about to log in.
+//! The gateways for a host that is about to log in, and after a cancelled migration.
 
 use std::net::IpAddr;
 
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
-use super::{is_fit, is_owner_local, partner_to_promote};
+use super::{is_fit, is_owner_local, is_settled, local_partner, partner_to_promote};
 use crate::hosts::gateway_host;
 use crate::pairs::{can_take_hosts, choose_partner};
 use crate::stops::{Logins, gateway_zones, is_gateway_up};
@@ -31,7 +31,7 @@ pub struct NearRequest {
 pub struct NearMove {
     pub owner: String,
     pub partner: Option<String>,
-    /// Set if the former partner should return after a cancelled migration.
+    /// Set if only the partner changes, for a live migration.
     pub migration: Option<GuestMigration>,
 }
 
@@ -120,7 +120,26 @@ pub fn near_move(
     if !request.is_migrating || sessions.any(|it| it.initiator == request.initiator) {
         return None;
     }
+    if volume.access.entry(&request.initiator).is_none() {
+        return facts.before_admission();
+    }
     facts.for_migration()
+}
+
+/// The former partner, if it should return because the target of a migration leaves. The source
+/// still tries its path to that gateway, but a volume never gets a partner that is down, nor a
+/// worse one.
+pub fn partner_to_restore<'a>(status: &ClusterStatus, volume: &'a VolumeInfo) -> Option<&'a str> {
+    let migration = volume.options.locality.migration.as_ref()?;
+    let former = migration.former_partner.as_str();
+    // An operator or a take-over may have changed the gateways meanwhile.
+    if volume.partner() != Some(&migration.partner) || volume.is_served_by(former) {
+        return None;
+    }
+    let verdicts = judge(&status.view, &status.network);
+    let is_good = |gateway| is_gateway_up(status, gateway) && is_fit(&verdicts, gateway);
+    let is_no_worse = is_good(former) || !is_good(&migration.partner);
+    (is_gateway_up(status, former) && is_no_worse).then_some(former)
 }
 
 struct NearFacts<'a> {
@@ -188,6 +207,20 @@ impl<'a> NearFacts<'a> {
             .min_by_key(|it| self.share_zone(self.local, it))
     }
 
+    /// The guest migrates again before the owner has followed it. The swap that the leader waits
+    /// with is made now, while only the source is admitted, so that the partner can then change.
+    fn before_admission(&self) -> Option<NearMove> {
+        let Self { status, volume, .. } = *self;
+        if volume.is_served_by(self.local) || self.lacks_key() || !is_settled(status, volume) {
+            return None;
+        }
+        Some(NearMove {
+            owner: local_partner(status, self.verdicts, volume)?.to_owned(),
+            partner: volume.export.clone(),
+            migration: None,
+        })
+    }
+
     /// The source loses its path to the former partner, so it must run the owner itself.
     fn for_migration(&self) -> Option<NearMove> {
         let Self { status, volume, .. } = *self;
@@ -195,9 +228,7 @@ impl<'a> NearFacts<'a> {
         let owner = volume.export.as_deref()?;
         let former = volume.partner()?;
         let access = &volume.access;
-        let has_both_hosts = access.entries.len() == 2
-            && access.entry(&self.request.initiator).is_some()
-            && access.entry(ANY_INITIATOR).is_none();
+        let has_both_hosts = access.entries.len() == 2 && access.entry(ANY_INITIATOR).is_none();
         let joins_zones = self.share_zone(owner, self.local) && !self.share_zone(owner, former);
         let is_possible = view.feature_level >= FeatureLevel::LOCAL_OWNERS
             && has_both_hosts
@@ -211,12 +242,10 @@ impl<'a> NearFacts<'a> {
         if !is_possible || joins_zones || self.lacks_key() {
             return None;
         }
-        // A cancelled migration must not trade a running partner for one that is down or leaving.
-        let is_worth_restoring = is_gateway_up(status, former) && is_fit(self.verdicts, former);
         Some(NearMove {
             owner: owner.to_owned(),
             partner: Some(self.local.to_owned()),
-            migration: is_worth_restoring.then(|| GuestMigration {
+            migration: Some(GuestMigration {
                 initiator: self.request.initiator.clone(),
                 partner: self.local.to_owned(),
                 former_partner: former.to_owned(),

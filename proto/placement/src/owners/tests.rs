@@ -200,7 +200,27 @@ fn a_migration_changes_only_the_partner_of_an_owner_on_the_source() {
 }
 
 #[test]
-fn a_cancelled_migration_restores_no_partner_that_was_down() {
+fn a_second_migration_first_brings_the_owner_to_its_source() {
+    let to = |host: &str| NearRequest {
+        initiator: OTHER.into(),
+        is_migrating: true,
+        ..request(host)
+    };
+    let mut status = cluster(3);
+    let logins = log_in(&mut status, 2, &[1, 2]);
+    assert_eq!(moved(&status, &logins, &to("node-3")).unwrap(), "2 1");
+    assert_eq!(moved(&status, &logins, &to("node-1")), None, "it returns");
+    let clone = NearRequest {
+        is_migrating: false,
+        ..to("node-3")
+    };
+    assert_eq!(moved(&status, &logins, &clone), None);
+    admit(&mut status, OTHER);
+    assert_eq!(moved(&status, &logins, &to("node-3")), None);
+}
+
+/// The partner that returns if a migration from host 1 to host 3 is cancelled after `change`.
+fn restored_after(change: fn(&mut ClusterStatus)) -> Option<String> {
     let mut status = cluster(3);
     admit(&mut status, OTHER);
     let logins = log_in(&mut status, 1, &[1]);
@@ -209,13 +229,30 @@ fn a_cancelled_migration_restores_no_partner_that_was_down() {
         is_migrating: true,
         ..request("node-3")
     };
-    let restores = |status: &ClusterStatus| {
-        let next = near_move(status, &status.view.volumes[0], &logins, &request);
-        next.unwrap().migration.is_some()
-    };
-    assert!(restores(&status));
-    status.gateways[1].heard_unix_ms = None;
-    assert!(!restores(&status));
+    let next = near_move(&status, &status.view.volumes[0], &logins, &request).unwrap();
+    tank(&mut status).options.failover.partner = next.partner;
+    tank(&mut status).options.locality.migration = next.migration;
+    change(&mut status);
+    partner_to_restore(&status, &status.view.volumes[0]).map(str::to_owned)
+}
+
+#[test]
+fn a_cancelled_migration_restores_no_partner_that_is_down_or_worse() {
+    assert_eq!(restored_after(|_| {}).unwrap(), "gateway-2");
+    let changes: [fn(&mut ClusterStatus); 4] = [
+        |status| status.gateways[1].heard_unix_ms = None,
+        |status| status.view.healing.maintenance.extend([NodeId(2)]),
+        |status| tank(status).export = Some("gateway-2".into()),
+        |status| tank(status).options.failover.partner = None,
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        assert_eq!(restored_after(change), None, "case {case}");
+    }
+    let instead_of_a_crashed_target = restored_after(|status| {
+        status.view.healing.maintenance.insert(NodeId(2));
+        status.gateways[2].heard_unix_ms = None;
+    });
+    assert_eq!(instead_of_a_crashed_target.unwrap(), "gateway-2");
 }
 
 #[test]

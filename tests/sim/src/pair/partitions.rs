@@ -3,7 +3,7 @@
 
 use proto_cluster::network::Port;
 
-use super::{Pair, STEP};
+use super::{Pair, SCRIPTED_WAIT_MS, STEP};
 use crate::checker::Checker;
 use crate::gateway::Gateway;
 use crate::net::Party;
@@ -158,7 +158,11 @@ struct Site<'a> {
 
 impl<'a> Site<'a> {
     fn start(world: &'a mut World) -> Self {
-        let pair = world.setup.pair.then(|| world.start_pair(1));
+        let mut pair = world.setup.pair.then(|| world.start_pair(1));
+        // The owner is local, so it is swapped only after a partition has moved it.
+        if let Some(guest) = pair.as_mut().and_then(|pair| pair.guest.as_mut()) {
+            guest.gateway = 0;
+        }
         world.open();
         let mut site = Self {
             world,
@@ -321,11 +325,10 @@ impl World {
     /// time. The swaps back must wait for clean probes, must end, and must resume after the last
     /// fault.
     pub fn flap_the_links_of_a_guest(&mut self) {
-        const WAIT_MS: u64 = 4_000;
         const CYCLES: usize = 7;
         const FAULT: u64 = 12 * SECOND;
         const CALM: u64 = 25 * SECOND;
-        assert_eq!(self.setup.guest_wait_ms, Some(WAIT_MS), "see `with_guest`");
+        assert_eq!(self.setup.guest_wait_ms, Some(SCRIPTED_WAIT_MS));
         let pair = Some(self.start_pair(1));
         self.open();
         let mut site = Site {
@@ -343,12 +346,12 @@ impl World {
             site.world.net.heal_all();
             site.world.net.resume_delivery(&mut site.world.env);
         }
-        site.run_for(CALM + 8 * WAIT_MS * MS);
+        site.run_for(CALM + 8 * SCRIPTED_WAIT_MS * MS);
         owners.push(site.owner);
         // The waits are 4, 4, 8, 16 and 32 s.
         if owners != [1, 0, 1, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1] {
             let what = format!("the owners after each calm and each fault were {owners:?}");
-            site.world.env.fail(Checker::Waits, what);
+            site.world.env.fail(Checker::Follows, what);
         }
         site.finish();
     }

@@ -24,7 +24,8 @@ fn a_pair_is_missing_until_both_occur_in_one_run() {
 #[test]
 fn seeds_draw_every_possible_pair() {
     let mut coverage = Coverage::default();
-    for setup in (1..=Coverage::LONG_RUN).map(|seed| Setup::drawn(seed, 0, &[])) {
+    for seed in 1..=Coverage::LONG_RUN {
+        let setup = Setup::drawn(seed, 0, &[]).with_drawn_guest();
         let relay = setup.relay.iter().flat_map(|relay| {
             let rates = [relay.lost, relay.corrupt, relay.late, relay.duplicated];
             [
@@ -38,6 +39,7 @@ fn seeds_draw_every_possible_pair() {
         });
         let features = [
             ("two gateways", setup.pair),
+            ("automatic swap", setup.guest_wait_ms.is_some()),
             ("remote gateway", setup.remote),
             ("moves", setup.moves),
             ("membership changes", setup.founders > 0),

@@ -1,7 +1,7 @@
 //! Servers that are half there: one-way and partial partitions, and a flapping node.
 
 use client::mirror::{FaultReason, Standing};
-use sim::{Partition, Party, SECOND, Setup, World, run_scenario, run_seed};
+use sim::{Partition, Party, SCRIPTED_WAIT_MS, SECOND, Setup, World, run_scenario, run_seed};
 
 fn run(setup: Setup, scenario: impl FnOnce(&mut World)) {
     run_scenario(setup, scenario).unwrap_or_else(|failure| panic!("{failure}"));
@@ -44,8 +44,14 @@ fn writes_resume_if_the_owner_reaches_only_its_own_node() {
 
 #[test]
 fn an_owner_that_follows_its_guest_settles_under_flapping_links() {
-    let setup = Setup::three_hosts(1).with_guest(4_000);
+    let setup = Setup::three_hosts(1).with_guest(SCRIPTED_WAIT_MS);
     run(setup, World::flap_the_links_of_a_guest);
+}
+
+#[test]
+fn an_owner_follows_its_guest_only_once_the_source_is_revoked() {
+    let setup = Setup::three_hosts(1).with_guest(SCRIPTED_WAIT_MS);
+    run(setup, World::keep_two_hosts_admitted);
 }
 
 #[test]

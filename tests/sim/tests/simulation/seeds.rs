@@ -166,7 +166,7 @@ fn owners_follow_their_guests_under_faults() {
     let total = run((1..=4).collect(), |seed| {
         Setup::drawn(seed, OPS, &[Feature::TwoGateways]).with_guest(500)
     });
-    assert!(total.automatic_swaps > 3, "{total:?}");
+    assert!(total.faults["automatic swap"] > 3, "{total:?}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Owners that follow their hosts. The leader waits a minute before a swap, so all volumes share one
+//! Owners that follow their hosts. The leader waits a minute before a swap, so all swaps share one
 //! test and one wait.
 
 use std::net::SocketAddr;
@@ -109,14 +109,15 @@ impl Site {
         let initiator = initiator(server);
         let host = format!("server{server}");
         let body = json!({"host": [host], "initiator": initiator, "migrating": is_migrating});
-        self.ok(
-            "server1",
-            &format!(
-                "cluster allow-initiator guest {initiator}
-                 curl -sS --fail-with-body -X PUT -H \"Authorization: Bearer $(cat /run/token)\" \
-                     --json '{body}' http://127.0.0.1:8099/api/v1/volumes/guest/near"
-            ),
+        let near = format!(
+            "curl -sS --fail-with-body -X PUT -H \"Authorization: Bearer $(cat /run/token)\" \
+                 --json '{body}' http://127.0.0.1:8099/api/v1/volumes/guest/near"
         );
+        if is_migrating {
+            self.ok("server1", &near);
+        }
+        let admit = format!("cluster allow-initiator guest {initiator}; {near}");
+        self.ok("server1", &admit);
     }
 
     fn deactivate(&self, server: u8) {
@@ -125,9 +126,8 @@ impl Site {
     }
 }
 
-/// Starts a guest on server1, cancels its migration to server3, and then migrates it there. Returns
-/// its sessions.
-fn start_and_migrate(site: &Site, source: &Guest, target: &Guest) -> [Session; 2] {
+/// Starts a guest on server1, and returns its session at the owner.
+fn start_guest(site: &Site, source: &Guest) -> Session {
     site.ok(
         "server1",
         "cluster create-volume guest --size 4M --gateway server2-gw --gateway server3-gw
@@ -141,12 +141,19 @@ fn start_and_migrate(site: &Site, source: &Guest, target: &Guest) -> [Session; 2
     site.activate(1, false);
     assert_eq!(site.pair("guest"), "12");
     let [local, _] = source.paths("guest", [1, 2]);
+    site.wait_locality("guest", true);
+    local
+}
+
+/// Starts a guest on server1, cancels its migration to server3, and then migrates it there. Returns
+/// its sessions.
+fn start_and_migrate(site: &Site, source: &Guest, target: &Guest) -> [Session; 2] {
+    let local = start_guest(site, source);
     let write = |fill| {
         let written = source.runtime.block_on(local.write(0, block(fill), false));
         written.expect("the source keeps its owner");
     };
     write(1);
-    site.wait_locality("guest", true);
 
     site.activate(3, false);
     assert_eq!(site.pair("guest"), "12", "a full clone changes nothing");
@@ -162,6 +169,65 @@ fn start_and_migrate(site: &Site, source: &Guest, target: &Guest) -> [Session; 2
     site.deactivate(1);
     assert_eq!(site.pair("guest"), "13");
     paths
+}
+
+#[test]
+fn a_cancelled_migration_restores_no_partner_that_has_died() {
+    let Some(site) = have("curl").then(|| Site::boot(3)).flatten() else {
+        return;
+    };
+    site.found(&["server2", "server3"], "");
+    site.wait_redundant("server1");
+    let source = Guest::on(&site, 1);
+    let _session = start_guest(&site, &source);
+    site.activate(3, true);
+    assert_eq!(site.pair("guest"), "13");
+    site.kill("server2", GATEWAY);
+    site.deactivate(3);
+    assert_eq!(site.pair("guest"), "13");
+}
+
+#[test]
+fn a_second_migration_need_not_wait_for_the_swap_of_the_first() {
+    let Some(site) = have("curl").then(|| Site::boot(3)).flatten() else {
+        return;
+    };
+    site.found(&["server2", "server3"], "");
+    site.wait_redundant("server1");
+    let [first, third] = [1, 3].map(|server| Guest::on(&site, server));
+    let paths = start_and_migrate(&site, &first, &third);
+    site.wait_locality("guest", false);
+    site.activate(2, true);
+    assert_eq!(site.pair("guest"), "32");
+    let read = third.runtime.block_on(paths[1].read(0, 8));
+    assert_eq!(read.expect("the source has the owner"), block(3));
+}
+
+#[test]
+fn connect_volume_moves_the_owner_before_it_logs_in() {
+    let Some(site) = Site::boot(2) else { return };
+    site.found(&["server2"], "");
+    site.wait_down("server2", &[]);
+    // The stand-in knows no node record, and logs in nowhere.
+    site.ok(
+        "server2",
+        &format!(
+            "printf '#!/bin/sh\nexit 21\n' >/run/bin/iscsiadm; chmod +x /run/bin/iscsiadm
+             mkdir -p /etc/iscsi; echo InitiatorName={} >/etc/iscsi/initiatorname.iscsi
+             cluster create-volume fixed --size 4M --replicas 2 --gateway server1-gw
+             cluster export-volume fixed --gateway server1-gw
+             cluster create-volume free --size 4M --replicas 2 --gateway server1-gw",
+            initiator(2)
+        ),
+    );
+    let connect = |name| {
+        let command = format!("cluster connect-volume {name}");
+        stderr(&site.hosts.run("server2", &command))
+    };
+    says(&connect("free"), &["server2-gw now owns volume free"]);
+    assert_eq!(site.pair("free"), "2");
+    connect("fixed");
+    assert_eq!(site.pair("fixed"), "1");
 }
 
 #[test]

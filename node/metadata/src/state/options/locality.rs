@@ -1,10 +1,8 @@
-//! The operator's choice of an owner, the condition of an automatic move, and the partner that a
-//! cancelled migration gets back.
+//! The operator's choice of an owner, the condition of an automatic move, and the record of a live
+//! migration.
 
 use proto_cluster::check::check_name;
 use proto_cluster::cluster::*;
-
-use super::Metadata;
 
 /// Refuses an automatic move that was planned for other gateways or other hosts.
 pub(super) fn check_plan(volume: &VolumeInfo, change: &LocalityChange) -> Result<(), Refused> {
@@ -41,24 +39,13 @@ pub(super) fn change(volume: &mut VolumeInfo, change: &LocalityChange) -> Result
 }
 
 /// Updates a copy of a volume whose access list has gained or lost a name.
-pub(in crate::state) fn follow_hosts(metadata: &Metadata, volume: &mut VolumeInfo) {
-    volume.options.locality.chosen_owner = None;
+pub(in crate::state) fn follow_hosts(volume: &mut VolumeInfo) {
     let access = &volume.access;
-    let has_ended = |migration: &mut GuestMigration| {
+    let locality = &mut volume.options.locality;
+    locality.chosen_owner = None;
+    locality.migration.take_if(|migration| {
         access.entries.len() < 2 || access.entry(&migration.initiator).is_none()
-    };
-    let Some(migration) = volume.options.locality.migration.take_if(has_ended) else {
-        return;
-    };
-    // The source still tries its path to the former partner.
-    let former = migration.former_partner;
-    if access.entry(&migration.initiator).is_none()
-        && volume.partner() == Some(&migration.partner)
-        && !volume.is_served_by(&former)
-        && metadata.gateways.require([&former]).is_ok()
-    {
-        volume.options.failover.partner = Some(former);
-    }
+    });
 }
 
 #[cfg(test)]
@@ -68,6 +55,7 @@ mod tests {
 
     use super::*;
     use crate::Command;
+    use crate::state::Metadata;
     use crate::state::access::AccessCommand;
     use crate::state::fixtures::{Bench, VOLUME, gateway};
 
@@ -155,13 +143,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_cancelled_migration_restores_the_former_partner() {
-        for (leaving, partner) in [(TARGET, "b"), (SOURCE, "c")] {
+    fn a_migration_ends_when_either_host_leaves() {
+        for leaving in [TARGET, SOURCE] {
             let mut bench = pair();
             bench.ok(allow(TARGET));
             bench.ok(command(stored_change(0)));
             bench.ok(revoke(leaving));
-            assert_eq!(volume(&bench).partner(), Some(partner));
+            assert_eq!(volume(&bench).partner(), Some("c"));
             assert_eq!(volume(&bench).options.locality, LocalityOptions::default());
         }
     }
