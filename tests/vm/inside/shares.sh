@@ -28,6 +28,18 @@ has_no_server() { ! pgrep -x 'nfsd|nfsdcld' && ! compgen -G '/sys/class/nvme/*';
 
 replayed_changes() { journalctl -u md99-shares | grep -c 'the previous server had made'; }
 
+# stall SECONDS: no write to the share ends for that long. nfsd must still count the lease of client-1 as renewed.
+stall() {
+    in_server fsfreeze --freeze /run/md99-shares/volume
+    touch stalled
+    sleep "$1"
+    in_server sh -c 'cat /proc/fs/nfsd/clients/*/info' >clients || true
+    rm stalled
+    in_server fsfreeze --unfreeze /run/md99-shares/volume
+    cat clients
+    awk '/^seconds from last renew/ { age = $NF } /^name:.*client-1/ { renewed = age < 15 } END { exit !renewed }' clients
+}
+
 # start_plain_server VOLUME: the host's own nfsd, with as many threads as a share has.
 start_plain_server() {
     mount --mkdir -o noatime "$(connect "$1")" /srv/plain
