@@ -25,6 +25,8 @@ use crate::nfs::rpc::Message;
 const BUFFER_BYTES: usize = 64 << 10;
 /// A connection's calls that may be unfinished at a time. Its further calls wait.
 const MAX_CALLS: u32 = 64;
+/// So many of those calls need no shared buffer.
+const OWN_BUFFERS: usize = 2;
 /// A client that acknowledges nothing for this long is disconnected.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,8 +39,9 @@ const REFUSAL_TIME: Duration = Duration::from_secs(5);
 /// Gets a reply's status.
 type Waiter = oneshot::Sender<Option<u32>>;
 
-/// A call counts towards [`MAX_CALLS`] until its reply is sent and its names are released.
-type Place = Rc<OwnedSemaphorePermit>;
+/// A call counts towards [`MAX_CALLS`] and holds a buffer, until its reply is sent and its names
+/// are released.
+type Place = Rc<[OwnedSemaphorePermit; 2]>;
 
 /// A call that is in nfsd.
 struct Pending {
@@ -57,6 +60,7 @@ struct Connection {
     /// progress, so a stalled volume costs no client its locks (F6).
     own_turn: Arc<Semaphore>,
     places: Arc<Semaphore>,
+    own_buffers: Arc<Semaphore>,
     /// The changes and errors that may be waiting for the volume, unknown to nfsd.
     waiting: Cell<u32>,
     /// The session of the latest call.
@@ -104,6 +108,7 @@ pub async fn serve(
         to_nfsd: Mutex::new(to_nfsd),
         own_turn: Arc::new(Semaphore::new(1)),
         places: Arc::new(Semaphore::new(MAX_CALLS as usize)),
+        own_buffers: Arc::new(Semaphore::new(OWN_BUFFERS)),
         waiting: Cell::new(0),
         session: Cell::new(None),
         pending: RefCell::new(Some(BTreeMap::new())),
@@ -129,6 +134,19 @@ pub async fn serve(
     // A change that waits for the volume keeps the socket open, but the client must reconnect now.
     let _ = connection.to_client.lock().await.shutdown().await;
     tracing::debug!(%client, ?ended, "NFS connection closed");
+}
+
+/// A connection goes on with its own permits while other clients hold the shared ones (F10).
+async fn own_or_shared(
+    own: &Arc<Semaphore>,
+    shared: &Arc<Semaphore>,
+) -> io::Result<OwnedSemaphorePermit> {
+    let permit = tokio::select! {
+        biased;
+        permit = own.clone().acquire_owned() => permit,
+        permit = shared.clone().acquire_owned() => permit,
+    };
+    permit.map_err(io::Error::other)
 }
 
 impl Connection {
@@ -167,7 +185,8 @@ impl Connection {
         }
         self.session.set(call.session.or(self.session.get()));
         let place = self.places.clone().acquire_owned().await;
-        let place = Rc::new(place.map_err(io::Error::other)?);
+        let buffer = own_or_shared(&self.own_buffers, &self.relay.buffers).await?;
+        let place = Rc::new([place.map_err(io::Error::other)?, buffer]);
         if call.names.is_empty() {
             return self.submit(xid, &message, place, None).await;
         }
@@ -243,14 +262,9 @@ impl Connection {
         place: Place,
         waiter: Option<Waiter>,
     ) -> io::Result<()> {
-        let turn = tokio::select! {
-            biased;
-            turn = self.own_turn.clone().acquire_owned() => turn,
-            turn = self.relay.turns.clone().acquire_owned() => turn,
-        };
         let call = Pending {
             place,
-            _turn: turn.map_err(io::Error::other)?,
+            _turn: own_or_shared(&self.own_turn, &self.relay.turns).await?,
             since_ms: now_ms(),
             waiter,
         };

@@ -38,7 +38,14 @@ use crate::nfs::status;
 /// The calls that all connections may have in nfsd, beyond one of their own. Further ones wait.
 pub const SHARED_TURNS: usize = 48;
 /// A further connection is closed.
-const MAX_CONNECTIONS: usize = 256;
+pub const MAX_CONNECTIONS: usize = 256;
+/// The last connections are kept for addresses that have fewer than [`OWN_CONNECTIONS`] (F10).
+const RESERVED_CONNECTIONS: usize = 64;
+/// The most that Linux opens for a mount.
+const OWN_CONNECTIONS: usize = 16;
+/// The unfinished calls that all connections may have, beyond a few of their own. Further ones
+/// wait, which bounds the relay's memory.
+const SHARED_BUFFERS: usize = 256;
 /// nfsd's own limit, which is out of reach. It also counts the relay's own and closing connections.
 pub const NFSD_CONNECTIONS: usize = 16 * MAX_CONNECTIONS;
 /// Most refused connections that get denials at a time. Further ones are closed.
@@ -57,6 +64,16 @@ fn is_suspect(status: u32) -> bool {
     matches!(status, IO | NOSPC | ROFS | STALE | SERVERFAULT)
 }
 
+/// Whether a client gets a further connection beside those of `peers`.
+fn has_room(peers: &[SocketAddr], client: IpAddr) -> bool {
+    let own = peers.iter().filter(|peer| peer.ip() == client).count();
+    if own < OWN_CONNECTIONS {
+        peers.len() < MAX_CONNECTIONS
+    } else {
+        peers.len() < MAX_CONNECTIONS - RESERVED_CONNECTIONS
+    }
+}
+
 /// The source of the probe's connection, which needs no entry in the list.
 pub type ProbeSource = Arc<Mutex<Option<SocketAddr>>>;
 
@@ -69,6 +86,7 @@ pub struct Relay {
     /// Until when I/O errors are passed on. It outlives the server.
     io_error_ms: Arc<AtomicU64>,
     turns: Arc<Semaphore>,
+    buffers: Arc<Semaphore>,
     /// One renewal at a time uses a spare thread of nfsd.
     renewal: tokio::sync::Mutex<()>,
     locks: NameLocks,
@@ -96,6 +114,7 @@ impl Relay {
             ledger: Arc::new(ledger),
             io_error_ms,
             turns: Arc::new(Semaphore::new(SHARED_TURNS)),
+            buffers: Arc::new(Semaphore::new(SHARED_BUFFERS)),
             renewal: tokio::sync::Mutex::default(),
             locks: NameLocks::default(),
             creations: RefCell::default(),
@@ -137,11 +156,11 @@ impl Relay {
                 if refused.len() < MAX_REFUSED {
                     refused.spawn_local(connection::refuse(stream));
                 }
-            } else if self.connections() < MAX_CONNECTIONS {
+            } else if has_room(&self.peers.borrow(), peer.ip()) {
                 self.peers.borrow_mut().push(peer);
                 tokio::task::spawn_local(self.clone().serve_client(stream, peer));
             } else {
-                tracing::warn!(client = %peer.ip(), "NFS client refused: the share has {MAX_CONNECTIONS} connections");
+                tracing::warn!(client = %peer.ip(), connections = self.connections(), "NFS client refused: the share has too many connections");
             }
         }
     }

@@ -210,3 +210,39 @@ fn closed_connection_keeps_its_turns_while_nfsd_works_on_its_calls() {
         assert!(Message::read(&mut ends.nfsd).await.is_err());
     });
 }
+
+#[test]
+fn one_address_leaves_connections_for_the_others() {
+    let mut peers = Vec::new();
+    let mut fill = |host: u8| {
+        let peer = SocketAddr::from(([192, 0, 2, host], 700));
+        let before = peers.len();
+        for _ in 0..2 * MAX_CONNECTIONS {
+            if has_room(&peers, peer.ip()) {
+                peers.push(peer);
+            }
+        }
+        peers.len() - before
+    };
+    assert_eq!([1, 2, 3, 4, 5, 6].map(&mut fill), [192, 16, 16, 16, 16, 0]);
+}
+
+#[test]
+fn client_is_served_while_others_hold_all_shared_buffers() {
+    run(async {
+        let memory = Memory::with(b"a");
+        let (rig, nfsd) = start(&memory, NFSD_CONNECTIONS).await;
+        let mut clients = connect_many(&rig, 6).await;
+        let (other, greedy) = clients.split_first_mut().unwrap();
+        nfsd.is_slow.send_replace(true);
+        // The first removal holds the name, and all others wait for it.
+        for client in greedy {
+            for id in 1..=64 {
+                let removal = Request::Remove(b'a').call(id);
+                client.write_all(removal.bytes()).await.unwrap();
+            }
+        }
+        nfsd.wait_until(|seen| seen.renewals > 0).await;
+        assert!(is_served(other).await);
+    });
+}
