@@ -54,6 +54,7 @@ function snapshot() {
       used_bytes: 40 * GIB * noise(index + 3), worst_finding: null, owner_is_local: index % 3 !== 1,
       share: index % 4 === 2 ? {
         state: "served", addresses: [`10.0.1.${index % 250}:2049`], port: 2049, allow: ["10.0.0.0/16"], trust_root: false,
+        allow_read_only: [], read_only: false, any_port: false, manage_gids: false, nfs_4_2: true,
         clients: 3, size_bytes: 2 ** 36, used_bytes: 2 ** 34, reason: null,
       } : null,
       claim: index % 4 ? null : `default/data-${index + 1}`, p99_latency_us: 1900, queue_depth: 12, mirrors, findings: isSound ? [] : findings,

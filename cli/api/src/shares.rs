@@ -15,6 +15,18 @@ pub struct NewShare {
     /// A client's root keeps its rights, instead of being squashed to `nobody`. The default is false.
     #[serde(default)]
     pub trust_root: bool,
+    /// Like `allow`, for clients that may only read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_read_only: Vec<String>,
+    /// No client may write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_only: Option<bool>,
+    /// Clients may connect from unprivileged ports, as behind NAT. Any user there can then act as any other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub any_port: Option<bool>,
+    /// The server looks up each user's groups, for users in more than 16 groups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub manage_gids: Option<bool>,
     /// The address that clients mount, as `ADDR/PREFIX`, or `none`. Only an admin may set one. Without it, the share
     /// listens on its owner's host, so its address changes at a failover.
     pub floating_ip: Option<String>,
@@ -29,6 +41,15 @@ pub struct ShareExisting {
     pub allow: Vec<String>,
     /// A client's root keeps its rights. The default is false, or the setting of an undeleted share.
     pub trust_root: Option<bool>,
+    /// Like `allow`, for clients that may only read.
+    #[serde(default)]
+    pub allow_read_only: Vec<String>,
+    /// No client may write.
+    pub read_only: Option<bool>,
+    /// Clients may connect from unprivileged ports, as behind NAT. Any user there can then act as any other.
+    pub any_port: Option<bool>,
+    /// The server looks up each user's groups, for users in more than 16 groups.
+    pub manage_gids: Option<bool>,
     /// The address that clients mount, as `ADDR/PREFIX`. The default is `none`.
     pub floating_ip: Option<String>,
     /// For an unexported volume, the default is the running gateway with the fewest exports.
@@ -41,13 +62,28 @@ pub struct ShareExisting {
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangeShare {
-    /// The addresses and networks to add to the list.
+    /// The addresses and networks to add to the list, or to let write again.
     #[serde(default)]
     pub allow: Vec<String>,
     /// The entries to remove from the list. They need not be on it. A wider entry still admits their clients.
     #[serde(default)]
     pub revoke: Vec<String>,
     pub trust_root: Option<bool>,
+    /// Like `allow`, for clients that may only read. It overrides `allow`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_read_only: Vec<String>,
+    /// No client may write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_only: Option<bool>,
+    /// Clients may connect from unprivileged ports, as behind NAT. Any user there can then act as any other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub any_port: Option<bool>,
+    /// The server looks up each user's groups, for users in more than 16 groups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub manage_gids: Option<bool>,
+    /// The server offers NFS 4.2 beside 4.1. False breaks the mounts with 4.2.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nfs_4_2: Option<bool>,
 }
 
 /// A volume's NFS share. Its figures are null unless it is served.
@@ -65,6 +101,21 @@ pub struct Share {
     pub allow: Vec<String>,
     /// A client's root keeps its rights.
     pub trust_root: bool,
+    /// The entries of `allow` whose clients may only read. The narrowest entry decides for a client.
+    #[serde(default)]
+    pub allow_read_only: Vec<String>,
+    /// No client may write.
+    #[serde(default)]
+    pub read_only: bool,
+    /// Clients may connect from unprivileged ports.
+    #[serde(default)]
+    pub any_port: bool,
+    /// The server looks up each user's groups.
+    #[serde(default)]
+    pub manage_gids: bool,
+    /// The server offers NFS 4.2 beside 4.1.
+    #[serde(default)]
+    pub nfs_4_2: bool,
     /// The number of addresses that are connected.
     pub clients: Option<u32>,
     /// The file system's capacity for files.

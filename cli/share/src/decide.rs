@@ -130,7 +130,7 @@ impl Keeper {
     }
 }
 
-/// A mount belongs to one volume session (F2). Of its settings, only the list of networks changes
+/// A mount belongs to one volume session (F2). Of its settings, only the clients' access changes
 /// while it runs.
 fn needs_new_server(first: &Order, now: &Order) -> bool {
     let fixed = |order: &Order| {
@@ -140,6 +140,8 @@ fn needs_new_server(first: &Order, now: &Order) -> bool {
             order.listen,
             order.floating_ip,
             order.options.trust_root,
+            order.options.manage_gids,
+            order.options.nfs_4_2,
         )
     };
     fixed(first) != fixed(now)

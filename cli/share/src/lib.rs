@@ -1,12 +1,12 @@
 //! The share agent. It runs as root beside a gateway, and serves that gateway's shares with the
-//! kernel's NFS server. `docs/design/shares.md` has its rules, F1 to F10.
+//! kernel's NFS server. `docs/design/shares.md` has its rules, F1 to F12.
 //!
 //! - `agent`: the link to the gateway, and a task for each share;
 //! - `decide`: when a share's server starts and stops;
 //! - `host`: whether this host can run a server;
 //! - `server`: one mount of a volume, from its login to its logout;
 //! - `relay`: passes the clients' requests to nfsd, and answers those that a failover repeats;
-//! - `nfs`: the parts of NFS 4.1 that the relay and the probe need;
+//! - `nfs`: the parts of NFS that the relay and the probe need;
 //! - `sys`: system calls that no dependency wraps safely.
 //!
 //! It is not part of md99's public API.

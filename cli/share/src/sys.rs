@@ -4,13 +4,18 @@
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use libc::{c_int, c_ulong};
+use rustix::fs::OFlags;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use socket2::{Domain, Socket, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::TcpSocket;
 
 const FITRIM: libc::Ioctl = 0xc018_5879_u32 as libc::Ioctl;
 const EXT4_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587d_u32 as libc::Ioctl;
@@ -70,6 +75,28 @@ pub fn unmount(target: &str) -> io::Result<()> {
     let target = CString::new(target)?;
     // SAFETY: the string outlives the call.
     checked(unsafe { libc::umount2(target.as_ptr(), 0) }).map(drop)
+}
+
+/// Leaves the choice of the port to `connect`. `bind` would shun the ports of recent connections, so
+/// a client that keeps reconnecting could use them all up (F10).
+pub fn bind_without_port(socket: &TcpSocket, source: Ipv4Addr) -> io::Result<()> {
+    let is_on: c_int = 1;
+    // SAFETY: the value has that size, and outlives the call.
+    checked(unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_IP,
+            libc::IP_BIND_ADDRESS_NO_PORT,
+            (&raw const is_on).cast(),
+            size_of::<c_int>() as libc::socklen_t,
+        )
+    })?;
+    socket.bind((source, 0).into())
+}
+
+pub fn watch_for_input(file: File) -> io::Result<AsyncFd<File>> {
+    // SAFETY: the file owns its descriptor, and never changes it.
+    Ok(unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?)
 }
 
 /// Has the kernel kill the command's process when the thread that starts it ends.
@@ -138,9 +165,9 @@ impl FileId {
         &self.bytes[..self.length as usize]
     }
 
-    /// Opens the directory with this identifier, in the file system that holds `within`.
-    pub fn open_directory(&self, within: &File) -> io::Result<File> {
-        let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_CLOEXEC;
+    /// Opens the file with this identifier with `O_PATH`, in the file system that holds `within`.
+    pub fn locate(&self, within: &File, flags: OFlags) -> io::Result<File> {
+        let flags = (flags | OFlags::PATH | OFlags::CLOEXEC).bits();
         // SAFETY: `length` is within `bytes`, and the new descriptor has no other owner.
         unsafe {
             let opened = libc::syscall(

@@ -23,6 +23,15 @@ pub(crate) fn describe(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Sh
         port,
         allow: options.allow.iter().map(ToString::to_string).collect(),
         trust_root: options.trust_root,
+        allow_read_only: options
+            .allow_read_only
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
+        read_only: options.read_only,
+        any_port: options.any_port,
+        manage_gids: options.manage_gids,
+        nfs_4_2: options.nfs_4_2,
         clients: served.map(|it| it.clients),
         size_bytes: served.map(|it| it.size_bytes),
         used_bytes: served.map(|it| it.used_bytes),

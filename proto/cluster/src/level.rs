@@ -141,6 +141,8 @@ impl FeatureLevel {
     pub const KEPT_MUTES: Self = Self(7);
     /// Owners follow their hosts, unless an operator has chosen them.
     pub const LOCAL_OWNERS: Self = Self(7);
+    /// Shares that are read-only, admit any port, look up groups or offer NFS 4.2.
+    pub const SHARE_SETTINGS: Self = Self(7);
 
     /// Checks that a cluster at this level may use `feature`, which level `needed` introduces.
     ///

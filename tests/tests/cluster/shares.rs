@@ -313,6 +313,12 @@ async fn share_is_created_and_served_only_on_a_ready_host() {
     assert_eq!(share["state"], "served");
     assert_eq!(share["allow"], json!(["192.0.2.0/24"]));
     assert_eq!(share["clients"], SERVED.clients);
+    run(&cluster, "set-share media --allow-read-only 192.0.2.8");
+    let may_write =
+        |order: &Order| [7, 8].map(|it| order.options.may_write([192, 0, 2, it].into()));
+    first.wait_order("the read-only host", |it| may_write(it) == [true, false]);
+    run(&cluster, "set-share media --read-only");
+    first.wait_order("the read-only share", |it| may_write(it) == [false, false]);
     says(
         &refusal("delete-volume media --yes", 1),
         &["in use by NFS client 192.0.2.7, NFS client 192.0.2.8"],

@@ -1,4 +1,5 @@
-//! Finds the calls that open a file or change a directory, and builds the reply to such a change.
+//! Finds the calls that open a file, or change a directory or an extended attribute, and builds
+//! the reply to such a change.
 
 use super::rpc::Message;
 use super::xdr::{Reader, Writer};
@@ -21,30 +22,42 @@ pub type RequestId = [u8; 24];
 /// Tells the repetition of an exclusive creation from another creation.
 pub type Verifier = [u8; 8];
 
-/// An entry of a directory.
+/// An entry of a directory, or an extended attribute of a file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// The directory's file handle.
+    /// The file handle of the directory, or of the attribute's file.
     pub directory: Vec<u8>,
+    /// An attribute's name lacks its prefix `user.`.
     pub entry: Vec<u8>,
+    pub is_attribute: bool,
 }
 
 impl Name {
     /// Refuses what nfsd refuses. The agent looks names up as root, so it must never take a path.
     pub fn new(directory: &[u8], entry: &[u8]) -> Option<Self> {
-        let is_path = matches!(entry, b"" | b"." | b"..") || entry.contains(&b'/');
+        let is_path = matches!(entry, b"." | b"..") || entry.contains(&b'/');
+        Self::checked(directory, entry, false).filter(|_| !is_path)
+    }
+
+    pub fn attribute(file: &[u8], name: &[u8]) -> Option<Self> {
+        Self::checked(file, name, true)
+    }
+
+    fn checked(directory: &[u8], entry: &[u8], is_attribute: bool) -> Option<Self> {
         let is_too_long = entry.len() > MAX_NAME_BYTES || directory.len() > MAX_HANDLE_BYTES;
-        if is_path || is_too_long || entry.contains(&0) {
+        if entry.is_empty() || is_too_long || entry.contains(&0) {
             return None;
         }
         Some(Self {
             directory: directory.to_vec(),
             entry: entry.to_vec(),
+            is_attribute,
         })
     }
 }
 
-/// A CREATE, LINK, REMOVE or RENAME. Each fails if it is executed a second time.
+/// A CREATE, LINK, REMOVE, RENAME or REMOVEXATTR, or a SETXATTR that must create its attribute. Each
+/// fails if it is executed a second time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
     pub request: RequestId,
@@ -55,7 +68,7 @@ pub struct Change {
 
 impl Change {
     pub fn adds_name(&self) -> bool {
-        matches!(self.operation, op::CREATE | op::LINK)
+        matches!(self.operation, op::CREATE | op::LINK | op::SETXATTR)
     }
 }
 
@@ -69,8 +82,12 @@ pub struct Call {
     pub change: Option<Change>,
     /// The offset and the value of an exclusive OPEN's verifier.
     pub verifier: Option<(usize, Verifier)>,
+    /// It changes an extended attribute, which nfsd does not commit before its reply (F5).
+    pub needs_commit: bool,
     /// The offsets of the bytes in which its OPENs ask for delegations.
     wants: Vec<usize>,
+    /// The offsets of the words in which its COPYs say whether they are synchronous.
+    copies: Vec<usize>,
     operations: Vec<u32>,
     highest_slot: u32,
 }
@@ -145,9 +162,36 @@ impl Call {
                 skip_attributes(reader)?;
             }
             op::OPEN => self.read_open(reader, handles.current.take())?,
+            op::COPY => self.read_copy(reader)?,
+            op::SETXATTR => {
+                const MUST_CREATE: u32 = 1;
+                let mode = reader.word()?;
+                let name = self.read_attribute(reader, handles.current)?;
+                reader.opaque()?;
+                if mode == MUST_CREATE {
+                    changed = Some(name);
+                }
+            }
+            op::REMOVEXATTR => changed = Some(self.read_attribute(reader, handles.current)?),
             _ => return None,
         }
         Some(changed)
+    }
+
+    fn read_attribute(&mut self, reader: &mut Reader<'_>, file: Option<&[u8]>) -> Option<Name> {
+        self.needs_commit = true;
+        self.names.push(Name::attribute(file?, reader.opaque()?)?);
+        self.names.last().cloned()
+    }
+
+    /// Reads a COPY within one server (RFC 7862 §15.2.1).
+    fn read_copy(&mut self, reader: &mut Reader<'_>) -> Option<()> {
+        // Two state ids, two offsets, the count and `ca_consecutive`.
+        reader.skip_words(15)?;
+        let synchronous = reader.offset();
+        reader.word()?;
+        self.copies.push(synchronous);
+        reader.word().filter(|servers| *servers == 0).map(drop)
     }
 
     fn read_name(&mut self, reader: &mut Reader<'_>, directory: Option<&[u8]>) -> Option<Name> {
@@ -183,7 +227,8 @@ impl Call {
         use op::*;
         matches!(
             self.operations[..],
-            [PUTFH, REMOVE]
+            [PUTFH, REMOVE | SETXATTR | REMOVEXATTR]
+                | [PUTFH, SETXATTR | REMOVEXATTR, GETATTR]
                 | [PUTFH, CREATE, GETFH, GETATTR]
                 | [PUTFH, SAVEFH, PUTFH, RENAME]
                 | [PUTFH, SAVEFH, PUTFH, LINK, RESTOREFH, GETATTR]
@@ -198,6 +243,14 @@ impl Call {
         }
     }
 
+    /// A copy in the background would report the loss of the volume in a callback, which the relay
+    /// does not check (F4). nfsd answers a synchronous one after at most 4 MiB.
+    pub fn make_copies_synchronous(&self, message: &mut Message) {
+        for offset in &self.copies {
+            message.patch(*offset, &1_u32.to_be_bytes());
+        }
+    }
+
     /// The reply that reports the change as done. `handle` is that of the file that it has created.
     pub fn reply(&self, message: &Message, handle: &[u8]) -> Option<Message> {
         let body = message.operations()?;
@@ -209,7 +262,9 @@ impl Call {
         for &operation in &self.operations {
             results.words(&[operation, status::OK]);
             match operation {
-                op::LINK | op::REMOVE => results.words(&UNKNOWN_CHANGE),
+                op::LINK | op::REMOVE | op::SETXATTR | op::REMOVEXATTR => {
+                    results.words(&UNKNOWN_CHANGE)
+                }
                 op::RENAME => results.words(&UNKNOWN_CHANGE).words(&UNKNOWN_CHANGE),
                 // The bitmaps of attributes are empty, so the client asks for them again.
                 op::CREATE => results.words(&UNKNOWN_CHANGE).words(&[0]),

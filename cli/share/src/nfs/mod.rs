@@ -1,5 +1,5 @@
-//! The parts of ONC RPC (RFC 5531) and NFS 4.1 (RFC 8881) that the agent needs. The kernel's server
-//! executes every request.
+//! The parts of ONC RPC (RFC 5531), NFS 4.1 (RFC 8881) and NFS 4.2 (RFC 7862 and 8276) that
+//! the agent needs. The kernel's server executes every request.
 
 pub mod call;
 pub(crate) mod probe;
@@ -23,6 +23,9 @@ pub mod op {
     pub const EXCHANGE_ID: u32 = 42;
     pub const CREATE_SESSION: u32 = 43;
     pub const SEQUENCE: u32 = 53;
+    pub const COPY: u32 = 60;
+    pub const SETXATTR: u32 = 73;
+    pub const REMOVEXATTR: u32 = 75;
 }
 
 /// The numbers of errors (§15.1).

@@ -20,6 +20,8 @@ const AUTH_NONE: u32 = 0;
 const AUTH_SYS: u32 = 1;
 const NOBODY: u32 = 65_534;
 const MINOR_VERSION: u32 = 1;
+/// The RPC version, and the program, version and procedure of NULL.
+const NULL: [u32; 4] = [2, 100_003, 4, 0];
 
 /// A message as one fragment, behind its record mark.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +105,17 @@ impl Message {
         Self::marked(reply.0)
     }
 
+    /// The reply to a NULL call, or `None` for any other message.
+    pub fn null_reply(&self) -> Option<Self> {
+        let (xid, mut reader) = self.header(CALL)?;
+        if !NULL.iter().all(|word| reader.word() == Some(*word)) {
+            return None;
+        }
+        let mut reply = Writer(vec![0; MARK_BYTES]);
+        reply.words(&[xid, REPLY, 0, AUTH_NONE, 0, 0]);
+        Some(Self::marked(reply.0))
+    }
+
     /// The reply that makes a client report "access denied".
     pub fn new_denial(xid: u32) -> Self {
         const DENIED: u32 = 1;
@@ -150,7 +163,7 @@ impl Message {
         matches!(kind(), Some(AUTH_NONE | AUTH_SYS))
     }
 
-    /// `None` unless it is a COMPOUND call of NFS 4.1.
+    /// `None` unless it is a COMPOUND call of NFS 4.1 or 4.2.
     pub fn operations(&self) -> Option<Body<'_>> {
         let (_, mut reader) = self.header(CALL)?;
         if !COMPOUND.iter().all(|word| reader.word() == Some(*word)) {
@@ -162,7 +175,7 @@ impl Message {
             reader.opaque()?;
         }
         let tag = reader.opaque()?;
-        reader.word().filter(|minor| *minor == MINOR_VERSION)?;
+        reader.word().filter(|minor| matches!(minor, 1 | 2))?;
         let count = reader.word()?;
         Some(Body { tag, count, reader })
     }

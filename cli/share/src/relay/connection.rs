@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
 
+use super::access::{Access, Refusal};
 use super::{HUNG_MS, Relay, is_suspect, own_calls};
 use crate::blocking;
 use crate::nfs::call::{Call, SessionId};
@@ -48,12 +49,14 @@ struct Pending {
     place: Place,
     _turn: OwnedSemaphorePermit,
     since_ms: u64,
+    needs_commit: bool,
     waiter: Option<Waiter>,
 }
 
 struct Connection {
     relay: Rc<Relay>,
     client: IpAddr,
+    access: Access,
     to_client: Mutex<OwnedWriteHalf>,
     to_nfsd: Mutex<OwnedWriteHalf>,
     /// nfsd has a thread for this turn. It does not expire a client while that client has a call in
@@ -70,12 +73,25 @@ struct Connection {
 }
 
 /// Denies each call, so that `mount` fails at once instead of retrying.
-pub async fn refuse(mut stream: TcpStream) {
+///
+/// A listed host may check from any port that the server runs, as Proxmox VE does.
+pub async fn refuse(mut stream: TcpStream, share: String, client: IpAddr, refusal: Refusal) {
+    let mut cause = Some(refusal.cause());
     let deny = async {
-        while let Some(xid) = Message::read_from_client(&mut stream).await?.call_id() {
-            stream.write_all(Message::new_denial(xid).bytes()).await?;
+        loop {
+            let message = Message::read_from_client(&mut stream).await?;
+            let Some(xid) = message.call_id() else {
+                return io::Result::Ok(());
+            };
+            let null = message.null_reply().filter(|_| refusal == Refusal::Port);
+            if null.is_none()
+                && let Some(cause) = cause.take()
+            {
+                tracing::warn!(share, %client, "NFS client refused: {cause}");
+            }
+            let reply = null.unwrap_or_else(|| Message::new_denial(xid));
+            stream.write_all(reply.bytes()).await?;
         }
-        io::Result::Ok(())
     };
     let _ = tokio::time::timeout(REFUSAL_TIME, deny).await;
 }
@@ -84,6 +100,7 @@ pub async fn serve(
     relay: Rc<Relay>,
     stream: TcpStream,
     client: IpAddr,
+    access: Access,
     revoked: impl Future<Output = ()>,
 ) {
     let connected = async {
@@ -94,7 +111,7 @@ pub async fn serve(
         socket.set_tcp_keepalive(&keepalive)?;
         socket.set_tcp_user_timeout(Some(CLIENT_TIMEOUT))?;
         stream.set_nodelay(true)?;
-        relay.connect().await
+        relay.connect(access).await
     };
     let (from_nfsd, to_nfsd) = match connected.await {
         Ok(nfsd) => nfsd.into_split(),
@@ -104,6 +121,7 @@ pub async fn serve(
     let connection = Rc::new(Connection {
         relay,
         client,
+        access,
         to_client: Mutex::new(to_client),
         to_nfsd: Mutex::new(to_nfsd),
         own_turn: Arc::new(Semaphore::new(1)),
@@ -175,6 +193,7 @@ impl Connection {
     async fn pass_call(self: &Rc<Self>, xid: u32, mut message: Message) -> io::Result<()> {
         let call = Call::parse(&message);
         call.decline_delegations(&mut message);
+        call.make_copies_synchronous(&mut message);
         let done = call
             .change
             .as_ref()
@@ -187,8 +206,14 @@ impl Connection {
         let place = self.places.clone().acquire_owned().await;
         let buffer = own_or_shared(&self.own_buffers, &self.relay.buffers).await?;
         let place = Rc::new([place.map_err(io::Error::other)?, buffer]);
+        // A reader's changes fail, so they need neither names nor room in the ledger.
+        if self.access == Access::Read {
+            return self.submit(xid, &message, place, false, None).await;
+        }
         if call.names.is_empty() {
-            return self.submit(xid, &message, place, None).await;
+            return self
+                .submit(xid, &message, place, call.needs_commit, None)
+                .await;
         }
         let connection = self.clone();
         tokio::task::spawn_local(async move {
@@ -230,7 +255,13 @@ impl Connection {
         let (waiter, replied) = oneshot::channel();
         // nfsd executes no call that it has not received whole.
         let submitted = self
-            .submit(xid, &message, place.clone(), Some(waiter))
+            .submit(
+                xid,
+                &message,
+                place.clone(),
+                call.needs_commit,
+                Some(waiter),
+            )
             .await;
         if submitted.is_ok() {
             let status = match replied.await {
@@ -260,12 +291,14 @@ impl Connection {
         xid: u32,
         message: &Message,
         place: Place,
+        needs_commit: bool,
         waiter: Option<Waiter>,
     ) -> io::Result<()> {
         let call = Pending {
             place,
             _turn: own_or_shared(&self.own_turn, &self.relay.turns).await?,
             since_ms: now_ms(),
+            needs_commit,
             waiter,
         };
         match &mut *self.pending.borrow_mut() {
@@ -300,13 +333,13 @@ impl Connection {
 
     async fn pass_reply(&self, message: Message) -> io::Result<()> {
         let status = message.results().map(|(status, _)| status);
-        let (_place, waiter) = message
+        let call = message
             .reply_id()
-            .and_then(|xid| self.pending.borrow_mut().as_mut()?.remove(&xid))
-            .map(|call| (call.place, call.waiter))
-            .unzip();
-        if let Some(error) = status.filter(|status| is_suspect(*status)) {
-            self.with_renewals(self.relay.check_error(error)).await?;
+            .and_then(|xid| self.pending.borrow_mut().as_mut()?.remove(&xid));
+        let needs_commit = call.as_ref().is_some_and(|call| call.needs_commit);
+        let (_place, waiter) = call.map(|call| (call.place, call.waiter)).unzip();
+        if let Some(status) = status.filter(|status| needs_commit || is_suspect(*status)) {
+            self.with_renewals(self.relay.check_error(status)).await?;
         }
         if let Some(waiter) = waiter.flatten() {
             let _ = waiter.send(status);

@@ -5,8 +5,11 @@
 //! in XDR, padded with zeroes:
 //!
 //! ```text
-//! version (1) | number, 8 bytes | state | request id, 24 bytes | operation | directory | name | new handle
+//! version | number, 8 bytes | state | request id, 24 bytes | operation | directory | name | new handle
 //! ```
+//!
+//! Version 1 describes an entry of a directory. Version 2 describes an extended attribute, and has
+//! its file in place of the directory. Only NFS 4.2 writes it, which needs feature level 7.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,12 +21,14 @@ use crate::nfs::xdr::{Reader, Writer};
 pub const BLOCK_BYTES: usize = 4096;
 /// A change is forgotten after this many further ones.
 pub const BLOCKS: usize = 1024;
-const VERSION: u32 = 1;
+const ENTRY_VERSION: u32 = 1;
+const ATTRIBUTE_VERSION: u32 = 2;
 const CRC_BYTES: usize = 4;
 
 /// The share's file system.
 pub trait Store: Send + Sync {
-    /// The file handle of an entry, or `None` if the entry or its directory does not exist.
+    /// The file handle of an entry, or `None` if the entry or its directory does not exist. An
+    /// attribute that exists has an empty handle.
     fn look_up(&self, name: &Name) -> io::Result<Option<Vec<u8>>>;
     fn read_ledger(&self) -> io::Result<Vec<u8>>;
     /// The block must become durable no later than any change that follows.
@@ -59,7 +64,12 @@ impl Entry {
             name,
         } = &self.change;
         let mut block = Writer(vec![0; CRC_BYTES]);
-        block.words(&[VERSION]).raw(&self.number.to_be_bytes());
+        let version = if name.is_attribute {
+            ATTRIBUTE_VERSION
+        } else {
+            ENTRY_VERSION
+        };
+        block.words(&[version]).raw(&self.number.to_be_bytes());
         block
             .words(&[self.state as u32])
             .raw(request)
@@ -79,7 +89,12 @@ impl Entry {
     fn decode(block: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(block);
         let crc = reader.word()?;
-        if reader.word()? != VERSION || crc != crc32fast::hash(&block[CRC_BYTES..]) {
+        let name = match reader.word()? {
+            ENTRY_VERSION => Name::new,
+            ATTRIBUTE_VERSION => Name::attribute,
+            _ => return None,
+        };
+        if crc != crc32fast::hash(&block[CRC_BYTES..]) {
             return None;
         }
         Some(Self {
@@ -88,7 +103,7 @@ impl Entry {
             change: Change {
                 request: reader.array()?,
                 operation: reader.word()?,
-                name: Name::new(reader.opaque()?, reader.opaque()?)?,
+                name: name(reader.opaque()?, reader.opaque()?)?,
             },
             handle: reader
                 .opaque()

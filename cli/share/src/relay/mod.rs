@@ -2,10 +2,12 @@
 //! It runs on the server's thread.
 //!
 //! - here: admits clients, and decides whether nfsd's errors may reach them;
+//! - `access`: what a client may do;
 //! - `connection`: passes one client's calls and replies on;
 //! - `ledger` and `names`: recognise the changes that a failover repeats;
 //! - `own_calls`: renews a waiting client's lease, and learns the outcome of an interrupted change.
 
+pub mod access;
 mod connection;
 pub mod ledger;
 mod names;
@@ -26,14 +28,16 @@ use cli_host::Failure;
 use client_block::clock::now_ms;
 use client_gateway::gateway::shares::Order;
 use proto_cluster::cluster::{Reason, ReasonCode};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
+use self::access::Access;
+use self::connection::refuse;
 use self::ledger::Ledger;
 use self::names::{Creations, NameLocks};
-use crate::blocking;
 use crate::decide::serves_until_ms;
 use crate::nfs::status;
+use crate::{blocking, sys};
 
 /// The calls that all connections may have in nfsd, beyond one of their own. Further ones wait.
 pub const SHARED_TURNS: usize = 48;
@@ -50,8 +54,6 @@ const SHARED_BUFFERS: usize = 256;
 pub const NFSD_CONNECTIONS: usize = 16 * MAX_CONNECTIONS;
 /// Most refused connections that get denials at a time. Further ones are closed.
 const MAX_REFUSED: usize = 8;
-/// Only root can send from a lower port. Any other user could claim to be anyone.
-const FIRST_USER_PORT: u16 = 1024;
 /// After an I/O error has restarted the server, further ones reach the clients for this long.
 const IO_ERROR_MEMORY_MS: u64 = 600_000;
 /// `status` reports a call that nfsd has not answered for this long.
@@ -147,42 +149,39 @@ impl Relay {
                     self.clone(),
                     stream,
                     peer.ip(),
+                    Access::Write,
                     std::future::pending(),
                 ));
-            } else if let Some(cause) = self.refusal(peer) {
-                let share = &self.orders.borrow().name;
-                tracing::warn!(share, client = %peer.ip(), "NFS client refused: {cause}");
-                while refused.try_join_next().is_some() {}
-                if refused.len() < MAX_REFUSED {
-                    refused.spawn_local(connection::refuse(stream));
+                continue;
+            }
+            let share = &self.mounted.name;
+            match Access::of(&self.orders.borrow().options, peer) {
+                Ok(access) if has_room(&self.peers.borrow(), peer.ip()) => {
+                    self.peers.borrow_mut().push(peer);
+                    tokio::task::spawn_local(self.clone().serve_client(stream, peer, access));
                 }
-            } else if has_room(&self.peers.borrow(), peer.ip()) {
-                self.peers.borrow_mut().push(peer);
-                tokio::task::spawn_local(self.clone().serve_client(stream, peer));
-            } else {
-                tracing::warn!(client = %peer.ip(), connections = self.connections(), "NFS client refused: the share has too many connections");
+                Ok(_) => {
+                    tracing::warn!(share, client = %peer.ip(), connections = self.connections(), "NFS client refused: the share has too many connections");
+                }
+                Err(refusal) => {
+                    while refused.try_join_next().is_some() {}
+                    if refused.len() < MAX_REFUSED {
+                        refused.spawn_local(refuse(stream, share.clone(), peer.ip(), refusal));
+                    }
+                }
             }
         }
     }
 
-    fn refusal(&self, peer: SocketAddr) -> Option<&'static str> {
-        if !self.orders.borrow().options.admits(peer.ip()) {
-            Some("its address is not on the share's list; see `cluster set-share`")
-        } else if peer.port() >= FIRST_USER_PORT {
-            Some("its source port is not privileged; mount without noresvport")
-        } else {
-            None
-        }
-    }
-
-    async fn serve_client(self: Rc<Self>, stream: TcpStream, peer: SocketAddr) {
+    /// A client whose access changes loses its connection, and keeps its session on the next one.
+    async fn serve_client(self: Rc<Self>, stream: TcpStream, peer: SocketAddr, access: Access) {
         let mut orders = self.orders.clone();
         let revoked = async move {
             let _ = orders
-                .wait_for(|order| !order.options.admits(peer.ip()))
+                .wait_for(|order| Access::of(&order.options, peer) != Ok(access))
                 .await;
         };
-        connection::serve(self.clone(), stream, peer.ip(), revoked).await;
+        connection::serve(self.clone(), stream, peer.ip(), access, revoked).await;
         let mut peers = self.peers.borrow_mut();
         if let Some(index) = peers.iter().position(|known| *known == peer) {
             peers.swap_remove(index);
@@ -209,8 +208,10 @@ impl Relay {
         clients.into_iter().collect()
     }
 
-    async fn connect(&self) -> io::Result<TcpStream> {
-        match TcpStream::connect(self.nfsd).await {
+    async fn connect(&self, access: Access) -> io::Result<TcpStream> {
+        let socket = TcpSocket::new_v4()?;
+        sys::bind_without_port(&socket, access.source())?;
+        match socket.connect(self.nfsd).await {
             Ok(nfsd) => nfsd.set_nodelay(true).map(|()| nfsd),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 Err(self.fail("nfsd has stopped"))
@@ -239,6 +240,7 @@ impl Relay {
     }
 
     /// Fails if an error comes from the loss of the volume, which the next server will not see (F4).
+    /// Otherwise it commits every earlier change.
     async fn check_error(&self, error: u32) -> io::Result<()> {
         // A flush fails once after the replicas have lost their caches (R9). A new mount replays
         // the journal, and makes the clients repeat their writes. A bad block fails again.

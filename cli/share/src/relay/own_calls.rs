@@ -9,6 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::Relay;
+use super::access::Access;
 use crate::nfs::call::SessionId;
 use crate::nfs::rpc::Message;
 use crate::nfs::xdr::Writer;
@@ -28,12 +29,13 @@ pub async fn renew_lease(relay: &Relay, session: SessionId) -> io::Result<()> {
     sequence.words(&[0, MISSING_SLOT, 0, 0]);
     let call = Message::new_call(0, 1, &sequence);
     let _only_renewal = relay.renewal.lock().await;
-    let renew = async { exchange(relay, relay.connect().await?, &call).await };
+    let renew = async { exchange(relay, relay.connect(Access::Read).await?, &call).await };
     timeout(RENEWAL_TIMEOUT, renew).await?.map(drop)
 }
 
 /// Waits for the end of a call whose connection nfsd has closed, and returns its status (F7). A
 /// thread of nfsd may still be executing it. The session's slot makes sure that it runs only once.
+/// Its client must have the right to write.
 pub async fn repeat(relay: &Relay, call: &Message) -> io::Result<Option<u32>> {
     let _turn = relay.turns.acquire().await;
     let mut closed = 0;
@@ -42,7 +44,7 @@ pub async fn repeat(relay: &Relay, call: &Message) -> io::Result<Option<u32>> {
         if closed == MAX_CLOSED {
             break None;
         }
-        if let Ok(nfsd) = relay.connect().await {
+        if let Ok(nfsd) = relay.connect(Access::Write).await {
             match exchange(relay, nfsd, call).await {
                 Ok(reply) if is_slot_busy(&reply) => {}
                 Ok(reply) => break reply.results().map(|(status, _)| status),

@@ -10,10 +10,12 @@ use cli_host::Outcome;
 use cli_host::disk::Disk;
 use proto_cluster::cluster::ServedShare;
 use tokio::net::TcpSocket;
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::LocalSet;
 
 use super::files::{Files, Mounted};
+use super::groups::Groups;
 use super::nfsd::{self, Nfsd};
 use super::{Server, upkeep};
 use crate::relay::Relay;
@@ -34,13 +36,14 @@ pub fn spawn(
 ) -> Outcome<oneshot::Receiver<Outcome>> {
     let (done, ended) = oneshot::channel();
     let thread = std::thread::Builder::new().name("share".into());
-    let spawned = thread.spawn(move || drop(done.send(run(&server, &disk, socket, &usage))));
+    let host = Handle::current();
+    let spawned = thread.spawn(move || drop(done.send(run(&server, &disk, socket, &usage, &host))));
     spawned.map(|_| ended).cannot("start a thread")
 }
 
 /// The variables end in reverse order: the clients are cut off, nfsd stops, and the volume is
 /// unmounted.
-fn run(server: &Server, disk: &Disk, socket: TcpSocket, usage: &Usage) -> Outcome {
+fn run(server: &Server, disk: &Disk, socket: TcpSocket, usage: &Usage, host: &Handle) -> Outcome {
     let order = &server.order;
     sys::enter_new_namespaces().cannot("create the server's namespaces")?;
     let mounted = Mounted::new(disk, order.volume)?;
@@ -49,6 +52,13 @@ fn run(server: &Server, disk: &Disk, socket: TcpSocket, usage: &Usage) -> Outcom
         .and_then(|files| Ledger::open(Box::new(files)))
         .cannot("read the record of recent changes")?;
     let mut nfsd = mounted.with_reserve_freed(|| Nfsd::start(order))?;
+    let groups = order.options.manage_gids.then(Groups::open).transpose()?;
+    let serve_groups = async {
+        match &groups {
+            Some(groups) => groups.serve(host).await.cannot("tell nfsd a user's groups"),
+            None => std::future::pending().await,
+        }
+    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -71,6 +81,7 @@ fn run(server: &Server, disk: &Disk, socket: TcpSocket, usage: &Usage) -> Outcom
             () = server.stopped() => Ok(()),
             failure = relay.run(listener, &server.probe_source) => Err(failure),
             ended = upkeep::run(server, disk, &relay, &mut nfsd, usage) => ended,
+            ended = serve_groups => ended,
         }
     });
     drop(tasks);

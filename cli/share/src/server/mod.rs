@@ -4,10 +4,12 @@
 //! - `volume`: the login, and the decision to format;
 //! - `inside`: the thread that has the server's own namespaces;
 //! - `directory`: opens the server's own files without following links;
+//! - `groups`: looks up the users' groups for nfsd;
 //! - `files`, `nfsd` and `upkeep`: the file system, the kernel's server, and growth and trimming.
 
 mod directory;
 mod files;
+mod groups;
 mod inside;
 mod nfsd;
 mod upkeep;

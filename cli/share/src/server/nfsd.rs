@@ -15,12 +15,13 @@ use proto_cluster::cluster::NFS_PORT;
 
 use super::files::{BASE, EXPORT, clients_directory, mount_at};
 use crate::nfs::rpc::MAX_DATA_BYTES;
+use crate::relay::access::Access;
 use crate::relay::{NFSD_CONNECTIONS, SHARED_TURNS};
 use crate::{Attempt, sys};
 
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), NFS_PORT);
 const CONTROL: &str = "/proc/fs/nfsd";
-const CACHES: &str = "/proc/thread-self/net/rpc";
+pub const CACHES: &str = "/proc/thread-self/net/rpc";
 /// The records of the host's own server, which nfsdcld would import and then delete.
 const HOST_STATE: &str = "/var/lib/nfs";
 const LEASE_S: &str = "15";
@@ -35,6 +36,7 @@ const FSID_MARK: u32 = 0x499 << 20;
 
 // The flags of an export, from `linux/nfsd/export.h`. Without ASYNC, a change is committed before
 // its reply.
+const READ_ONLY: u32 = 0x1;
 const ANY_PORT: u32 = 0x2;
 const SQUASH_ROOT: u32 = 0x4;
 const NO_SUBTREE_CHECK: u32 = 0x400;
@@ -73,7 +75,12 @@ impl Nfsd {
             tracker: command.spawn().cannot("start nfsdcld")?,
             threads: SHARED_TURNS + SPARE_THREADS,
         };
-        control("versions", "-2 -3 +4 -4.0 +4.1 -4.2")?;
+        let newest = if order.options.nfs_4_2 {
+            "+4.2"
+        } else {
+            "-4.2"
+        };
+        control("versions", &format!("-2 -3 +4 -4.0 +4.1 {newest}"))?;
         control("nfsv4leasetime", LEASE_S)?;
         control("nfsv4gracetime", GRACE_S)?;
         control("max_block_size", &MAX_DATA_BYTES.to_string())?;
@@ -82,7 +89,8 @@ impl Nfsd {
         if Path::new(CONTROL).join("max_connections").exists() {
             control("max_connections", &NFSD_CONNECTIONS.to_string())?;
         }
-        export(order)?;
+        export(order, Access::Write)?;
+        export(order, Access::Read)?;
         nfsd.await_tracker()?;
         control("portlist", &format!("tcp {NFS_PORT}"))?;
         control("threads", &nfsd.threads.to_string())?;
@@ -145,7 +153,11 @@ impl Drop for Nfsd {
 }
 
 /// Fills the caches that rpc.mountd would fill on demand.
-fn export(order: &Order) -> Outcome {
+fn export(order: &Order, access: Access) -> Outcome {
+    let (domain, protection) = match access {
+        Access::Write => ("writer", 0),
+        Access::Read => ("reader", READ_ONLY),
+    };
     let expiry = i32::MAX;
     let fsid = fsid(order.volume);
     let squash = if order.options.trust_root {
@@ -153,22 +165,22 @@ fn export(order: &Order) -> Outcome {
     } else {
         SQUASH_ROOT
     };
-    let flags = ANY_PORT | NO_SUBTREE_CHECK | NUMBERED | squash;
+    let flags = ANY_PORT | NO_SUBTREE_CHECK | NUMBERED | squash | protection;
     let fill =
         |cache: &str, entry: String| write_line(&format!("{CACHES}/{cache}/channel"), &entry);
     fill(
         "auth.unix.ip",
-        format!("nfsd {} {expiry} relay", ADDRESS.ip()),
+        format!("nfsd {} {expiry} {domain}", access.source()),
     )?;
     fill(
         "nfsd.export",
-        format!("relay {EXPORT} {expiry} {flags} 65534 65534 {fsid}"),
+        format!("{domain} {EXPORT} {expiry} {flags} 65534 65534 {fsid}"),
     )?;
     // The number 0 is the server's root.
     for number in [0, fsid] {
         fill(
             "nfsd.fh",
-            format!("relay 1 \\x{:08x} {expiry} {EXPORT}", number.to_be()),
+            format!("{domain} 1 \\x{:08x} {expiry} {EXPORT}", number.to_be()),
         )?;
     }
     Ok(())

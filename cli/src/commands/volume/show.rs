@@ -336,10 +336,12 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
         ("session", status::owner_words(&status, volume)),
         (
             "protocol",
-            volume
-                .share()
-                .map_or(volume.protocol().title(), |_| "NFS 4.1")
-                .into(),
+            match volume.share() {
+                Some(share) if share.nfs_4_2 => "NFS 4.1 and 4.2",
+                Some(_) => "NFS 4.1",
+                None => volume.protocol().title(),
+            }
+            .into(),
         ),
         (
             "exported by",

@@ -35,6 +35,10 @@ pub(super) fn add_share(change: &mut OptionsChange, share: NewShare) -> Answer<(
     let NewShare {
         allow,
         trust_root,
+        allow_read_only,
+        read_only,
+        any_port,
+        manage_gids,
         floating_ip,
     } = share;
     if change.protocol == Some(Protocol::Iscsi) {
@@ -52,6 +56,12 @@ pub(super) fn add_share(change: &mut OptionsChange, share: NewShare) -> Answer<(
         allow: networks(&allow)?,
         revoke: BTreeSet::new(),
         trust_root: Some(trust_root),
+        allow_read_only: networks(&allow_read_only)?,
+        // The defaults need no feature level.
+        read_only: read_only.filter(|is_on| *is_on),
+        any_port: any_port.filter(|is_on| *is_on),
+        manage_gids: manage_gids.filter(|is_on| *is_on),
+        nfs_4_2: None,
     };
     Ok(())
 }
@@ -89,6 +99,10 @@ async fn share_volume(
     let ShareExisting {
         allow,
         trust_root,
+        allow_read_only,
+        read_only,
+        any_port,
+        manage_gids,
         floating_ip,
         gateway,
         ha,
@@ -101,6 +115,10 @@ async fn share_volume(
         settings: ShareChange {
             allow: networks(&allow)?,
             trust_root,
+            allow_read_only: networks(&allow_read_only)?,
+            read_only,
+            any_port,
+            manage_gids,
             ..ShareChange::default()
         },
     };
@@ -110,7 +128,7 @@ async fn share_volume(
     volumes::show(&admin, &name).await
 }
 
-/// Change a share's networks, or the rights of root
+/// Change a share's networks, or what their clients may do
 ///
 /// A network in both `allow` and `revoke` stays on the list.
 #[utoipa::path(patch, path = "/volumes/{volume}/share", tag = "shares", params(("volume" = String, Path)),
@@ -124,12 +142,22 @@ async fn change_share(
         allow,
         revoke,
         trust_root,
+        allow_read_only,
+        read_only,
+        any_port,
+        manage_gids,
+        nfs_4_2,
     } = body;
     let change = ShareChange {
         is_shared: None,
         allow: networks(&allow)?,
         revoke: networks(&revoke)?,
         trust_root,
+        allow_read_only: networks(&allow_read_only)?,
+        read_only,
+        any_port,
+        manage_gids,
+        nfs_4_2,
     };
     let volume = find_share(&admin, &name).await?;
     admin.change_share(&volume, change).await?;

@@ -330,8 +330,9 @@ pub(super) fn plan(
         spec.stripes = VolumeSpec::DEFAULT_STRIPES;
     }
     spec.options.failover.partner = None;
-    if spec.options.share.is_some() {
+    if let Some(share) = &mut spec.options.share {
         require_level(&status.view, FeatureLevel::SHARES, "a share")?;
+        share.nfs_4_2 |= super::shares::allows_nfs_4_2(status);
     }
     let protocol = spec.options.protocol;
     if protocol == Protocol::Nvme {

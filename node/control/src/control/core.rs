@@ -11,6 +11,7 @@ mod members;
 mod refill;
 mod refusals;
 mod released;
+mod shares;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -665,6 +666,7 @@ impl ControlCore {
                 self.open(now, ticket, id, volume, gateway, false)
             }
             Request::Lead(id, command) | Request::Forward(id, command) => {
+                self.check_share_gateways(&command)?;
                 self.propose(now, ticket, id, scoped(command))
             }
             Request::Create(id, spec) => self

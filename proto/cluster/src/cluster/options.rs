@@ -307,7 +307,13 @@ impl VolumeOptions {
                 FeatureLevel::LINK_OPTIONS,
             ),
             (!is_default(class), FeatureLevel::POOL_CLASSES),
-            (share.is_some(), FeatureLevel::SHARES),
+            (
+                true,
+                share
+                    .as_ref()
+                    .map(ShareOptions::needed_level)
+                    .unwrap_or_default(),
+            ),
             (!labels.is_empty(), FeatureLevel::LABELS),
             (!is_default(self), FeatureLevel::VOLUME_OPTIONS),
         ])
@@ -375,7 +381,7 @@ impl OptionsChange {
                 FeatureLevel::LINK_OPTIONS,
             ),
             (class.is_some(), FeatureLevel::POOL_CLASSES),
-            (!is_default(share), FeatureLevel::SHARES),
+            (true, share.needed_level()),
             (!is_default(labels), FeatureLevel::LABELS),
             (true, FeatureLevel::VOLUME_OPTIONS),
         ])

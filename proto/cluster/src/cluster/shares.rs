@@ -10,6 +10,7 @@ use proto_base::host::with_port_offset;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterStatus, ClusterView, Principal, Reason, ReasonCode, VolumeInfo, is_default};
+use crate::level::FeatureLevel;
 
 /// The port of a share with a floating address.
 pub const NFS_PORT: u16 = 2049;
@@ -40,6 +41,21 @@ pub struct ShareOptions {
     /// The floating address that a server has found unused before taking it. Raft sets it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub checked_ip: Option<IpAddr>,
+    /// No client may write. This field and the following ones need feature level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: bool,
+    /// The entries of `allow` whose clients may not write.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub allow_read_only: BTreeSet<IpNet>,
+    /// Clients may connect from unprivileged ports, as those behind NAT do.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub any_port: bool,
+    /// The owner's host looks up each user's groups, because a call carries only 16.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub manage_gids: bool,
+    /// The server offers NFS 4.2. It is stored, so that no mount fails over to an older gateway.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nfs_4_2: bool,
 }
 
 impl ShareOptions {
@@ -48,15 +64,60 @@ impl ShareOptions {
         self.allow.iter().any(|network| network.contains(&client))
     }
 
-    /// The settings that a user chooses, in words.
+    /// The narrowest entry that contains the client decides.
+    pub fn may_write(&self, client: IpAddr) -> bool {
+        let client = client.to_canonical();
+        let containing = self.allow.iter().filter(|entry| entry.contains(&client));
+        let narrowest = containing.max_by_key(|entry| entry.prefix_len());
+        !self.read_only && narrowest.is_some_and(|entry| !self.allow_read_only.contains(entry))
+    }
+
+    pub(super) fn needed_level(&self) -> FeatureLevel {
+        let Self {
+            allow: _,
+            trust_root: _,
+            port: _,
+            is_blank: _,
+            checked_ip: _,
+            read_only,
+            allow_read_only,
+            any_port,
+            manage_gids,
+            nfs_4_2,
+        } = self;
+        if *read_only || !allow_read_only.is_empty() || *any_port || *manage_gids || *nfs_4_2 {
+            FeatureLevel::SHARE_SETTINGS
+        } else {
+            FeatureLevel::SHARES
+        }
+    }
+
+    /// The settings that a user chooses for a new share, in words.
     pub(super) fn summary(&self) -> String {
-        let networks: Vec<_> = self.allow.iter().map(IpNet::to_string).collect();
+        let describe = |entry: &IpNet| {
+            if self.allow_read_only.contains(entry) {
+                format!("{entry} read-only")
+            } else {
+                entry.to_string()
+            }
+        };
+        let networks: Vec<_> = self.allow.iter().map(describe).collect();
         let root = if self.trust_root {
             "trusted"
         } else {
             "squashed"
         };
-        format!("for [{}] with root {root}", networks.join(", "))
+        let mut summary = format!("for [{}] with root {root}", networks.join(", "));
+        for (is_set, words) in [
+            (self.read_only, ", read-only"),
+            (self.any_port, ", from any port"),
+            (self.manage_gids, ", with the server's groups"),
+        ] {
+            if is_set {
+                summary += words;
+            }
+        }
+        summary
     }
 }
 
@@ -66,7 +127,7 @@ pub struct ShareChange {
     /// Turns a closed volume into a share, or back. It keeps its contents.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_shared: Option<bool>,
-    /// Networks to add to the list.
+    /// Networks to add to the list, or to make writable.
     #[serde(default, skip_serializing_if = "is_default")]
     pub allow: BTreeSet<IpNet>,
     /// Networks to remove from the list, which need not be on it.
@@ -74,16 +135,58 @@ pub struct ShareChange {
     pub revoke: BTreeSet<IpNet>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub trust_root: Option<bool>,
+    /// This field and the following ones need feature level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: Option<bool>,
+    /// Networks to add to the list, or to make read-only. It overrides `allow`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub allow_read_only: BTreeSet<IpNet>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub any_port: Option<bool>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub manage_gids: Option<bool>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nfs_4_2: Option<bool>,
 }
 
 impl ShareChange {
+    pub fn needed_level(&self) -> FeatureLevel {
+        let Self {
+            is_shared: _,
+            allow: _,
+            revoke: _,
+            trust_root: _,
+            read_only,
+            allow_read_only,
+            any_port,
+            manage_gids,
+            nfs_4_2,
+        } = self;
+        let switches = [read_only, any_port, manage_gids, nfs_4_2];
+        if switches.iter().any(|switch| switch.is_some()) || !allow_read_only.is_empty() {
+            FeatureLevel::SHARE_SETTINGS
+        } else if is_default(self) {
+            FeatureLevel::BASE
+        } else {
+            FeatureLevel::SHARES
+        }
+    }
+
     pub(super) fn applied_to(&self, share: Option<&ShareOptions>) -> Option<ShareOptions> {
         if !self.is_shared.unwrap_or(share.is_some()) {
             return None;
         }
         let mut share = share.cloned().unwrap_or_default();
         share.allow.retain(|network| !self.revoke.contains(network));
-        share.allow.extend(&self.allow);
+        share.allow.extend(self.allow.union(&self.allow_read_only));
+        share
+            .allow_read_only
+            .retain(|network| !self.revoke.contains(network) && !self.allow.contains(network));
+        share.allow_read_only.extend(&self.allow_read_only);
+        share.read_only = self.read_only.unwrap_or(share.read_only);
+        share.any_port = self.any_port.unwrap_or(share.any_port);
+        share.manage_gids = self.manage_gids.unwrap_or(share.manage_gids);
+        share.nfs_4_2 = self.nfs_4_2.unwrap_or(share.nfs_4_2);
         share.trust_root = self.trust_root.unwrap_or(share.trust_root);
         Some(share)
     }

@@ -51,6 +51,7 @@ fn inspect(message: Message, seen: &mut Seen) {
 
     let mut patched = message.clone();
     call.decline_delegations(&mut patched);
+    call.make_copies_synchronous(&mut patched);
     if let Some((offset, verifier)) = call.verifier {
         patched.patch(offset, &verifier.map(|byte| !byte));
     }
@@ -93,7 +94,7 @@ fn call(id: u32, count: u32, operations: &Writer) -> Message {
 }
 
 /// The changes that the ledger records, as Linux composes them.
-pub(super) fn changes() -> [Message; 4] {
+pub(super) fn changes() -> [Message; 6] {
     const SYMBOLIC_LINK: u32 = 5;
     let mut create = Writer::default();
     create.words(&[op::CREATE, SYMBOLIC_LINK]).opaque(b"target");
@@ -108,11 +109,17 @@ pub(super) fn changes() -> [Message; 4] {
     rename.words(&[op::RENAME]).opaque(b"a").opaque(b"c");
     let mut remove = Writer::default();
     remove.words(&[op::REMOVE]).opaque(b"b");
+    let mut set = Writer::default();
+    set.words(&[op::SETXATTR, 1]).opaque(b"a").opaque(b"value");
+    let mut unset = Writer::default();
+    unset.words(&[op::REMOVEXATTR]).opaque(b"a");
     [
         call(1, 3, &create),
         call(2, 5, &link),
         call(3, 3, &rename),
         call(4, 1, &remove),
+        call(9, 1, &set),
+        call(10, 1, &unset),
     ]
 }
 
@@ -125,6 +132,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         open.words(&[1]).words(mode).words(&[0]).opaque(b"a");
         messages.push(call(5, 1, &open));
     }
+    let mut copy = Writer::default();
+    messages.push(call(11, 1, copy.words(&[op::COPY]).words(&[0; 17])));
     let mut lookup = Writer::default();
     lookup.words(&[op::PUTROOTFH, op::LOOKUP]).opaque(b"a");
     messages.push(call(6, 2, &lookup));

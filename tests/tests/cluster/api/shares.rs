@@ -34,6 +34,12 @@ fn provisioner_manages_only_its_own_share() {
         owner.get("/shares")["items"][0]["share"]["allow"],
         json!(["127.0.2.7/32"])
     );
+    let change = json!({"allow_read_only": ["127.0.3.0/24"], "read_only": true, "any_port": true});
+    let share = &owner.expect(200, "PATCH", "/volumes/media/share", change)["share"];
+    assert_eq!(share["allow"], json!(["127.0.2.7/32", "127.0.3.0/24"]));
+    assert_eq!(share["allow_read_only"], json!(["127.0.3.0/24"]));
+    let switches = ["read_only", "any_port", "manage_gids"].map(|key| share[key].clone());
+    assert_eq!(switches, [true, true, false]);
     assert_eq!(stranger.get("/shares")["items"], json!([]));
 
     let problem = owner.expect(409, "PUT", "/volumes/media/access/*", json!({}));

@@ -2,6 +2,7 @@
 //! or starts its model.
 
 mod isolation;
+mod minor_2;
 mod nfsd;
 
 use std::collections::BTreeMap;
@@ -315,6 +316,11 @@ impl Ends {
     }
 }
 
+async fn ask(client: &mut TcpStream, call: &Message) -> Message {
+    client.write_all(call.bytes()).await.unwrap();
+    Message::read(client).await.unwrap()
+}
+
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -545,7 +551,11 @@ fn errors_reach_the_client_only_while_the_volume_is_writable() {
 }
 
 #[test]
-fn client_needs_a_listed_address_and_a_privileged_port() {
+fn client_needs_a_listed_address_and_beyond_null_a_privileged_port() {
+    const ACCEPTED: [u8; 20] = *b"\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+    const PROCEDURE_OFFSET: usize = 24;
+    let mut null = lookup(1);
+    null.patch(PROCEDURE_OFFSET, &[0; 4]);
     run(async {
         let memory = Memory::default();
         let rig = Rig::start(&memory).await;
@@ -555,23 +565,40 @@ fn client_needs_a_listed_address_and_a_privileged_port() {
             Message::read(&mut client).await.unwrap(),
             Message::new_denial(1)
         );
+        assert_eq!(ask(&mut client, &null).await, Message::new_denial(1));
 
-        // That client lacked both, and only root could connect with the port alone.
-        let relay = Relay::new(
-            rig.address,
-            order(1, 0),
-            rig.orders.subscribe(),
-            memory.ledger(),
-            Arc::default(),
-        );
-        let admits = |peer: &str| relay.refusal(peer.parse().unwrap()).is_none();
-        assert!(!admits("127.0.0.1:1023"));
         rig.orders.send_modify(|order| {
             order.options.allow.insert("127.0.0.0/24".parse().unwrap());
         });
-        assert!(admits("127.0.0.1:1023"));
-        assert!(!admits("127.0.0.1:1024"));
-        assert!(!admits("127.0.1.1:1023"));
+        let mut client = TcpStream::connect(rig.address).await.unwrap();
+        assert_eq!(ask(&mut client, &null).await.bytes()[8..], ACCEPTED);
+        assert_eq!(ask(&mut client, &lookup(1)).await, Message::new_denial(1));
+    });
+}
+
+#[test]
+fn reader_reaches_the_read_only_export_until_its_access_changes() {
+    run(async {
+        let memory = Memory::with(b"a");
+        let rig = Rig::start(&memory).await;
+        rig.orders.send_modify(|order| {
+            order.options.allow.insert("127.0.0.0/24".parse().unwrap());
+            order.options.any_port = true;
+        });
+        for (read_only, source, entries) in [(true, [127, 0, 0, 2], 0), (false, [127, 0, 0, 1], 1)]
+        {
+            rig.orders
+                .send_modify(|it| it.options.read_only = read_only);
+            let client = TcpStream::connect(rig.address).await.unwrap();
+            let (nfsd, relay) = rig.nfsd.accept().await.unwrap();
+            assert_eq!(relay.ip(), IpAddr::from(source));
+            let mut ends = Ends { client, nfsd };
+            ends.call(&Request::Remove(b'a').call(1)).await.unwrap();
+            assert_eq!(memory.history().now.unflushed.len(), entries);
+            rig.orders
+                .send_modify(|it| it.options.read_only = !read_only);
+            assert!(Message::read(&mut ends.client).await.is_err());
+        }
     });
 }
 
@@ -586,6 +613,7 @@ fn inspect(body: &[u8]) -> bool {
         .unwrap();
     let call = Call::parse(&message);
     call.decline_delegations(&mut message);
+    call.make_copies_synchronous(&mut message);
     if let Some((offset, verifier)) = call.verifier {
         message.patch(offset, &verifier);
     }

@@ -14,6 +14,7 @@ mod tests;
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::time::SystemTime;
 
@@ -21,8 +22,8 @@ use cli_host::Outcome;
 use cli_host::disk::Disk;
 use proto_base::id::VolumeId;
 use rustix::fs::{
-    AtFlags, FallocateFlags, IFlags, OFlags, fallocate, ioctl_getflags, ioctl_setflags, renameat,
-    statvfs, unlinkat,
+    AtFlags, FallocateFlags, IFlags, OFlags, fallocate, getxattr, ioctl_getflags, ioctl_setflags,
+    renameat, statvfs, unlinkat,
 };
 
 use super::directory::Directory;
@@ -237,7 +238,8 @@ impl Files {
         [[1, 0, 1, kind], self.fsid.to_ne_bytes()].concat()
     }
 
-    fn directory(&self, handle: &[u8]) -> io::Result<File> {
+    /// The result only stands for the file, so even a FIFO or a link is safe to open.
+    fn locate(&self, handle: &[u8], flags: OFlags) -> io::Result<File> {
         const ROOT: u8 = 0;
         let foreign = || io::Error::from(io::ErrorKind::InvalidInput);
         let kind = *handle.get(3).ok_or_else(foreign)?;
@@ -249,21 +251,40 @@ impl Files {
         }
         FileId::new(kind, id)
             .ok_or_else(foreign)?
-            .open_directory(&self.export)
+            .locate(&self.export, flags)
+    }
+
+    fn look_up_entry(&self, name: &Name) -> io::Result<Vec<u8>> {
+        let directory = self.locate(&name.directory, OFlags::DIRECTORY)?;
+        let id = FileId::of(&directory, &CString::new(name.entry.clone())?)?;
+        Ok([&self.handle_header(id.kind as u8), id.bytes()].concat())
+    }
+
+    fn look_up_attribute(&self, name: &Name) -> io::Result<()> {
+        let file = self.locate(&name.directory, OFlags::empty())?;
+        // `fgetxattr` refuses such a descriptor. This path ends at the file, even if that is a link.
+        let path = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
+        let attribute = [&b"user."[..], &name.entry].concat();
+        getxattr(path, attribute, &mut [0_u8; 0])?;
+        Ok(())
     }
 }
 
 impl Store for Files {
     fn look_up(&self, name: &Name) -> io::Result<Option<Vec<u8>>> {
-        let entry = CString::new(name.entry.clone())?;
-        match self
-            .directory(&name.directory)
-            .and_then(|it| FileId::of(&it, &entry))
-        {
-            Ok(id) => Ok(Some(
-                [&self.handle_header(id.kind as u8), id.bytes()].concat(),
-            )),
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
+        let found = if name.is_attribute {
+            self.look_up_attribute(name).map(|()| Vec::new())
+        } else {
+            self.look_up_entry(name)
+        };
+        match found {
+            Ok(handle) => Ok(Some(handle)),
+            Err(error)
+                if matches!(
+                    error.raw_os_error(),
+                    Some(libc::ENOENT | libc::ESTALE | libc::ENODATA)
+                ) =>
+            {
                 Ok(None)
             }
             Err(error) => Err(error),

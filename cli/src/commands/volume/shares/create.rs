@@ -7,9 +7,11 @@ use cli_base::status::shares;
 use cli_setup::firewall;
 use client_admin::admin::{CreateVolume, GatewayRequest, PartnerRequest, ShareVolume};
 use futures::future::BoxFuture;
-use proto_cluster::cluster::{ClusterStatus, IpNet, NFS_PORT, Protocol, ShareChange, ShareOptions};
+use proto_cluster::cluster::{
+    ClusterStatus, IpNet, NFS_PORT, OptionsChange, Protocol, ShareChange,
+};
 
-use super::{network, requirements};
+use super::{check_distinct, network, requirements};
 use crate::commands::volume::export::{FloatingIp, floating_ip};
 use crate::commands::volume::{ExistingPartner, ExportTime, Settings, print_created};
 use crate::config::Cluster;
@@ -34,6 +36,16 @@ pub(crate) struct CreateArgs {
     /// An address or a network that may mount it; may be repeated [default: none]
     #[arg(long, value_name = "NET", value_delimiter = ',', value_parser = network)]
     allow: Vec<IpNet>,
+    /// Like --allow, for clients that may only read
+    #[arg(long, value_name = "NET", value_delimiter = ',', value_parser = network)]
+    allow_read_only: Vec<IpNet>,
+    /// Admit clients from unprivileged ports, as behind NAT; any user there can then act as any
+    /// other
+    #[arg(long)]
+    any_port: bool,
+    /// Look up each user's groups on the server, for users in more than 16 groups
+    #[arg(long)]
+    manage_gids: bool,
     /// Let a client's root keep its rights, instead of squashing it to `nobody`
     #[arg(long)]
     trust_root: bool,
@@ -52,13 +64,15 @@ pub(crate) struct CreateArgs {
 fn adapt(arg: Arg) -> Arg {
     let id = arg.get_id().to_string();
     match id.as_str() {
-        "name" | "floating_ip" | "allow" | "trust_root" | "existing" | "no_ha" | "gateway" => arg,
+        "name" | "floating_ip" | "existing" | "no_ha" | "gateway" => arg,
+        "allow" | "allow_read_only" | "any_port" | "manage_gids" | "trust_root" => arg,
+        "read_only" => arg.help("Refuse writes from every client"),
         "ha" => arg.hide(true),
         "protocol" => arg
             .default_value("nvme")
             .hide(true)
             .conflicts_with("existing"),
-        "no_export" | "read_only" | "initiator_timeout" | "block_size" => {
+        "no_export" | "initiator_timeout" | "block_size" => {
             arg.hide(true).conflicts_with("existing")
         }
         _ => arg.conflicts_with("existing"),
@@ -80,13 +94,32 @@ impl CreateArgs {
         Ok(request)
     }
 
+    /// A flag that is left out keeps the setting of an undeleted share.
+    fn share(&self) -> ShareChange {
+        ShareChange {
+            is_shared: Some(true),
+            allow: self.allow.iter().copied().collect(),
+            allow_read_only: self.allow_read_only.iter().copied().collect(),
+            trust_root: self.trust_root.then_some(true),
+            read_only: self
+                .settings
+                .options
+                .scsi
+                .options()
+                .read_only
+                .then_some(true),
+            any_port: self.any_port.then_some(true),
+            manage_gids: self.manage_gids.then_some(true),
+            ..ShareChange::default()
+        }
+    }
+
     fn new_volume(&self, size: u64) -> Outcome<CreateVolume> {
         let mut request = self.settings.request(&self.name, size)?;
         let options = &mut request.spec.options;
         for (flag, is_given) in [
             ("--no-export", request.gateways.is_none()),
             ("--protocol", options.protocol != Protocol::Nvme),
-            ("--read-only", options.scsi.read_only),
             (
                 "--initiator-timeout",
                 options.failover.initiator_timeout_secs.is_some(),
@@ -98,10 +131,11 @@ impl CreateArgs {
             }
         }
         options.failover.floating_ip = self.floating_ip.0;
-        options.share = Some(ShareOptions {
-            allow: self.allow.iter().copied().collect(),
-            trust_root: self.trust_root,
-            ..ShareOptions::default()
+        // The server must still write to the volume.
+        options.scsi.read_only = false;
+        *options = options.changed(&OptionsChange {
+            share: self.share(),
+            ..OptionsChange::default()
         });
         request.gateways = Some(self.gateways()?);
         Ok(request)
@@ -112,6 +146,10 @@ impl CreateArgs {
 pub(super) async fn run(config: Option<&Path>, args: CreateArgs) -> Outcome {
     let name = &args.name;
     args.settings.check(name)?;
+    check_distinct(&[
+        ("--allow", &args.allow),
+        ("--allow-read-only", &args.allow_read_only),
+    ])?;
     let new_volume = match args.size {
         Some(size) if !args.existing => Some(args.new_volume(size)?),
         _ => None,
@@ -194,11 +232,7 @@ async fn share_existing(
         volume: args.name.clone(),
         gateways: gateways.clone(),
         floating_ip: args.floating_ip.0,
-        settings: ShareChange {
-            allow: args.allow.iter().copied().collect(),
-            trust_root: args.trust_root.then_some(true),
-            ..ShareChange::default()
-        },
+        settings: args.share(),
     };
     match admin.share_volume(request, interrupt()?).await {
         Ok(status) => Ok(status),

@@ -28,7 +28,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         json: bool,
     },
-    /// Change which networks may mount a share, and whether it trusts root
+    /// Change which networks may mount a share, and what their clients may do
     SetShare(SetArgs),
     /// Turn a share without clients into a block volume that keeps its contents
     UnshareVolume {
@@ -42,15 +42,45 @@ pub(crate) enum Verb {
 pub(crate) struct SetArgs {
     /// The share
     name: String,
-    /// Add an address or a network to the list; may be repeated
+    /// Add an address or a network to the list, or let it write again; may be repeated
     #[arg(long, value_name = "NET", value_delimiter = ',', value_parser = network, group = "setting")]
     allow: Vec<IpNet>,
+    /// Like --allow, for clients that may only read
+    #[arg(long, value_name = "NET", value_delimiter = ',', value_parser = network, group = "setting")]
+    allow_read_only: Vec<IpNet>,
     /// Remove an address or a network from the list; may be repeated
     #[arg(long, value_name = "NET", value_delimiter = ',', value_parser = network, group = "setting")]
     revoke: Vec<IpNet>,
     /// on: a client's root keeps its rights; a change restarts the server, so clients pause
     #[arg(long, value_enum, group = "setting")]
     trust_root: Option<Switch>,
+    /// on: refuse writes from every client
+    #[arg(long, value_enum, group = "setting", num_args = 0..=1, default_missing_value = "on")]
+    read_only: Option<Switch>,
+    /// on: admit clients from unprivileged ports, as behind NAT; any user there can then act as any
+    /// other
+    #[arg(long, value_enum, group = "setting")]
+    any_port: Option<Switch>,
+    /// on: look up each user's groups on the server; a change restarts the server
+    #[arg(long, value_enum, group = "setting")]
+    manage_gids: Option<Switch>,
+    /// on: offer NFS 4.2 beside 4.1; a change restarts the server, and off breaks the mounts with 4.2
+    #[arg(long, value_enum, group = "setting")]
+    nfs_4_2: Option<Switch>,
+}
+
+/// Refuses a network that two flags name.
+fn check_distinct(flags: &[(&str, &[IpNet])]) -> Outcome {
+    for (index, (flag, networks)) in flags.iter().enumerate() {
+        for (other, others) in &flags[index + 1..] {
+            if let Some(both) = networks.iter().find(|it| others.contains(it)) {
+                return Err(Failure::usage(format!(
+                    "{flag} and {other} both name {both}"
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Host bits are refused, because dropping them could admit more hosts than were meant.
@@ -101,11 +131,11 @@ async fn list(admin: &Admin, json: bool) -> Outcome {
 
 async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
     let name = &args.name;
-    if let Some(both) = args.allow.iter().find(|it| args.revoke.contains(it)) {
-        return Err(Failure::usage(format!(
-            "--allow and --revoke both name {both}"
-        )));
-    }
+    check_distinct(&[
+        ("--allow", &args.allow),
+        ("--allow-read-only", &args.allow_read_only),
+        ("--revoke", &args.revoke),
+    ])?;
     let admin = Cluster::find(config)?.admin();
     let volume = admin.volume(name).await?;
     let listed = &require_share(&volume)?.allow;
@@ -118,11 +148,17 @@ async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
                 )),
         );
     }
+    let is_on = |switch: Switch| switch == Switch::On;
     let change = ShareChange {
         is_shared: None,
         allow: args.allow.into_iter().collect(),
         revoke: args.revoke.into_iter().collect(),
-        trust_root: args.trust_root.map(|switch| switch == Switch::On),
+        allow_read_only: args.allow_read_only.into_iter().collect(),
+        trust_root: args.trust_root.map(is_on),
+        read_only: args.read_only.map(is_on),
+        any_port: args.any_port.map(is_on),
+        manage_gids: args.manage_gids.map(is_on),
+        nfs_4_2: args.nfs_4_2.map(is_on),
     };
     admin.change_share(&volume, change).await?;
     let status = admin.status().await?;
@@ -173,8 +209,26 @@ pub(super) fn describe(volume: &VolumeInfo) -> Vec<String> {
     } else {
         "squashed"
     };
-    let networks = share.allow.iter().map(|it| format!("{:<12} {it}", "allow"));
-    networks.chain([format!("{:<12} {root}", "root")]).collect()
+    let mut lines = Vec::new();
+    for network in &share.allow {
+        let rights = if share.allow_read_only.contains(network) {
+            " (read-only)"
+        } else {
+            ""
+        };
+        lines.push(format!("{:<12} {network}{rights}", "allow"));
+    }
+    lines.push(format!("{:<12} {root}", "root"));
+    for (is_set, key, words) in [
+        (share.read_only, "clients", "may only read"),
+        (share.any_port, "ports", "any"),
+        (share.manage_gids, "groups", "looked up on the server"),
+    ] {
+        if is_set {
+            lines.push(format!("{key:<12} {words}"));
+        }
+    }
+    lines
 }
 
 /// Prints the share's state and its mount command.

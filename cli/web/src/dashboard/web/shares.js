@@ -108,6 +108,7 @@ export function shareCard(view, volume, settings) {
       fact("State", badge(share.state)),
       fact("On a Linux host", mountCommand(share)),
       fact("Networks", share.allow.join(", ") || "None, so no client may mount it"),
+      fact("Read-only", share.read_only ? "For every client" : share.allow_read_only.join(", ") || "No"),
       fact("Root", share.trust_root ? "Trusted" : "Squashed"),
       fact("Clients", format.count(share.clients)),
       fact("Used", usage(share))));

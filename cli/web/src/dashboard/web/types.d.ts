@@ -76,6 +76,11 @@ interface Share {
   port: number;
   allow: string[];
   trust_root: boolean;
+  allow_read_only: string[];
+  read_only: boolean;
+  any_port: boolean;
+  manage_gids: boolean;
+  nfs_4_2: boolean;
   clients: number | null;
   size_bytes: number | null;
   used_bytes: number | null;

@@ -62,6 +62,7 @@ impl Admin {
         change: OptionsChange,
     ) -> Result {
         require_level(&status.view, FeatureLevel::SHARES, "a share")?;
+        require_level(&status.view, change.needed_level(), "this option")?;
         let send = || Box::pin(self.control.change_options(volume.id, change.clone())) as _;
         let changed = self.while_closed(status, volume, &send).await;
         changed.map_err(|error| error.while_doing(&format!("changing volume {}", volume.name)))
@@ -86,6 +87,10 @@ impl Admin {
                 protocol: Some(Protocol::Nvme),
                 share: ShareChange {
                     is_shared: Some(true),
+                    nfs_4_2: request
+                        .settings
+                        .nfs_4_2
+                        .or(allows_nfs_4_2(&status).then_some(true)),
                     ..request.settings
                 },
                 ..OptionsChange::default()
@@ -166,6 +171,13 @@ impl Admin {
     }
 }
 
+/// Whether a new share gets NFS 4.2, which would keep it from an older gateway.
+pub(super) fn allows_nfs_4_2(status: &ClusterStatus) -> bool {
+    let gateways = status.gateways.iter().filter_map(|it| it.software.as_ref());
+    let levels = gateways.map(|software| software.level);
+    levels.fold(status.view.feature_level, FeatureLevel::min) >= FeatureLevel::SHARE_SETTINGS
+}
+
 fn is_disposable(status: &ClusterStatus, id: VolumeId) -> bool {
     status.view.volume(id).is_some_and(|volume| {
         volume.share().is_some_and(|share| share.is_blank)
@@ -190,9 +202,15 @@ fn undoing(before: &VolumeInfo, change: &ShareChange) -> OptionsChange {
         },
         share: ShareChange {
             is_shared: Some(before.share().is_some()),
-            revoke: &change.allow - &share.allow,
+            revoke: &(&change.allow | &change.allow_read_only) - &share.allow,
             allow: share.allow,
             trust_root: Some(share.trust_root),
+            allow_read_only: share.allow_read_only,
+            // A cluster below feature level 7 would refuse these, even with their defaults.
+            read_only: change.read_only.map(|_| share.read_only),
+            any_port: change.any_port.map(|_| share.any_port),
+            manage_gids: change.manage_gids.map(|_| share.manage_gids),
+            nfs_4_2: change.nfs_4_2.map(|_| share.nfs_4_2),
         },
         ..OptionsChange::default()
     }
@@ -216,6 +234,8 @@ pub(super) fn check_not_share(volume: &VolumeInfo) -> Result {
 
 #[cfg(test)]
 mod tests {
+    use proto_cluster::level::Software;
+
     use super::*;
     use crate::admin::tests::cluster;
 
@@ -234,12 +254,28 @@ mod tests {
     }
 
     #[test]
+    fn new_share_gets_nfs_4_2_only_if_the_cluster_and_its_gateways_have_it() {
+        for (cluster_level, gateway_level, expected) in [(7, 7, true), (6, 7, false), (7, 6, false)]
+        {
+            let mut status = cluster(&[("a", "10.0.0.1", "10.0.0.1")]);
+            status.view.feature_level = FeatureLevel(cluster_level);
+            status.gateways[0].software = Some(Software {
+                level: FeatureLevel(gateway_level),
+                ..Software::current()
+            });
+            assert_eq!(allows_nfs_4_2(&status), expected);
+        }
+    }
+
+    #[test]
     fn undoing_restores_a_block_volume_and_an_undeleted_share() {
         let old: IpNet = "10.0.0.0/24".parse().unwrap();
         let mut change = OptionsChange::default();
         change.share.is_shared = Some(true);
         change.share.allow = [old, "10.0.1.0/24".parse().unwrap()].into();
+        change.share.allow_read_only = [old, "10.0.2.0/24".parse().unwrap()].into();
         change.share.trust_root = Some(true);
+        change.share.read_only = Some(true);
         change.failover.floating_ip = "10.0.0.50/24".parse().ok();
         let undeleted = ShareOptions {
             allow: [old].into(),

@@ -11,6 +11,8 @@ use proto_cluster::cluster::{
 use super::SnapshotName;
 use super::caretakers::{Caretakers, check_owner};
 use crate::admin::choice::Chooser;
+use crate::admin::error::require_level;
+use crate::admin::shares::allows_nfs_4_2;
 use crate::admin::volumes::unless;
 use crate::admin::{
     Admin, Change, Error, ErrorKind, GatewayRequest, Operation, Result, Step, state,
@@ -47,6 +49,12 @@ impl Admin {
                 mut options,
             } = request;
             let found = self.locate(&origin).await?;
+            if options.share.is_shared == Some(true) && allows_nfs_4_2(&found.status) {
+                options.share.nfs_4_2.get_or_insert(true);
+            }
+            // An older leader would drop the settings that it does not know.
+            let needed = options.share.needed_level();
+            require_level(&found.status.view, needed, "this share")?;
             let attempt = format!("cloning {origin}");
             if let Some(size) = spec.size.filter(|size| *size < found.snapshot.size) {
                 let size = size::show_exactly(size);

@@ -1,4 +1,5 @@
 mod hand_over;
+mod shares;
 mod snapshots;
 
 use node_metadata::state::fixtures::{Bench, VOLUME, definition, gateway, pool, spec};

@@ -41,6 +41,7 @@ pub(in crate::state) fn begin(metadata: &Metadata, volume: &mut VolumeInfo) -> R
     share.port = ports
         .find(|port| !taken.contains(port))
         .ok_or(BadValue::ShareCount)?;
+    share.allow.extend(&share.allow_read_only);
     share.is_blank = false;
     share.checked_ip = None;
     // A gateway with an old view, and one that serves the volume after the share, admit no host.

@@ -22,6 +22,9 @@ impl SnapshotCommand {
                     },
                 ..
             } => FeatureLevel::AREA_DISK_ERRORS,
+            Self::Clone { options, .. } if options.share.needed_level() > FeatureLevel::SHARES => {
+                options.share.needed_level()
+            }
             Self::Clone { options, .. } if options.class.is_some() => FeatureLevel::POOL_CLASSES,
             Self::Change {
                 request: SnapshotRequest::Trash(_),

@@ -17,7 +17,7 @@ fn leader() -> (Rig, Vec<VolumeId>) {
 }
 
 impl Rig {
-    fn hear_gateway(&mut self, software: Software) {
+    pub(super) fn hear_gateway(&mut self, software: Software) {
         let renew = Request::Renew {
             gateway: "a".into(),
             sessions: Vec::new(),

@@ -302,6 +302,7 @@ fn raft_snapshot_keeps_every_setting() {
         port: SHARE_PORTS.start,
         is_blank: false,
         checked_ip: "192.0.2.9".parse().ok(),
+        ..ShareOptions::default()
     };
     let mut change = Box::<OptionsChange>::default();
     change.share.allow.clone_from(&expected.allow);
@@ -372,5 +373,32 @@ fn commands_and_state_of_level_6_keep_their_stored_form() {
             json!({"level": command.needed_level(), "command": command, "share": share}),
             entry
         );
+    }
+}
+
+#[test]
+fn settings_of_level_7_keep_their_stored_form_and_exclude_older_gateways() {
+    let text = include_str!("../../../../../../tests/fixtures/raft-level-7-shares.json");
+    let entries: Vec<Value> = serde_json::from_str(text).unwrap();
+    let fixture = &mut fixture();
+    let volume = create(fixture, |_| {});
+    let command_of = |entry: &Value| Command::ChangeOptions {
+        volume,
+        change: proto_cluster::json::from_stored(entry["change"].to_string().as_bytes()).unwrap(),
+    };
+    refuses(fixture, command_of(&entries[0]), "level 7");
+    fixture.ok(Command::RaiseFeatureLevel {
+        level: FeatureLevel(7),
+    });
+    for entry in entries {
+        let command = command_of(&entry);
+        fixture.ok(command.clone());
+        let stored = json!({
+            "level": command.needed_level(),
+            "change": json!(command)["ChangeOptions"]["change"],
+            "share": share(fixture, volume),
+            "gateway_level": fixture.info(volume).gateway_level(),
+        });
+        assert_eq!(stored, entry);
     }
 }
