@@ -146,6 +146,12 @@ impl Capability {
         self.mode == Mode::MultiNodeMultiWriter && self.access != Access::Block
     }
 
+    pub fn may_be_read_only_share(&self) -> bool {
+        self.mode == Mode::MultiNodeReaderOnly
+            && self.access != Access::Block
+            && !self.access.is_xfs()
+    }
+
     pub fn check_for_share(&self, volume: &str) -> Answer {
         if self.access == Access::Block || self.access.is_xfs() {
             return Err(Status::invalid_argument(format!(

@@ -42,6 +42,8 @@ struct Order<'a> {
     labels: Map,
     key: Option<Key>,
     share: Option<NewShare>,
+    /// What a ReadOnlyMany claim becomes if its source is a share.
+    read_only_share: Option<NewShare>,
 }
 
 /// The key of a class that encrypts. A key in another class is refused, because its volumes would
@@ -111,16 +113,24 @@ impl<'a> Order<'a> {
             }
         }
         let mut class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        let new_share = NewShare {
+            trust_root: !class.squash_root,
+            ..NewShare::default()
+        };
+        let mut read_only_share = None;
+        if capabilities.iter().all(Capability::may_be_read_only_share) {
+            read_only_share = Some(NewShare {
+                read_only: Some(true),
+                ..new_share.clone()
+            });
+        }
         let mut share = None;
         if capabilities.iter().any(Capability::needs_share) {
             for capability in &capabilities {
                 capability.check_for_share(&name)?;
             }
             class.protocol = Protocol::Nvme;
-            share = Some(NewShare {
-                trust_root: !class.squash_root,
-                ..NewShare::default()
-            });
+            share = Some(new_share);
         }
         if class.encrypted {
             labels.insert(labels::ENCRYPTED.to_owned(), "true".to_owned());
@@ -141,7 +151,17 @@ impl<'a> Order<'a> {
             source,
             labels,
             share,
+            read_only_share,
         })
+    }
+
+    /// Makes a ReadOnlyMany claim a share. Its server replays the journal.
+    fn become_read_only_share(&mut self) {
+        if let Some(share) = self.read_only_share.take() {
+            self.share = Some(share);
+            self.class.protocol = Protocol::Nvme;
+            self.labels.remove(labels::JOURNAL);
+        }
     }
 
     /// The volume starts unexported and with an empty access list, so it is never open to every
@@ -243,7 +263,7 @@ impl<'a> Order<'a> {
     fn check_share(&self, source: &Volume, contents: Option<&str>) -> Answer {
         let why = match (&source.share, &self.share) {
             (Some(_), None) => {
-                "is a share, as are its copies; use a ReadWriteMany file system claim"
+                "is a share, as are its copies; use a ReadWriteMany or ReadOnlyMany file system claim"
             }
             (None, Some(_)) => {
                 "is not a share, nor are its copies; use ReadWriteOnce, and copy the files to a ReadWriteMany claim"
@@ -270,13 +290,13 @@ impl Controller {
         &self,
         request: pb::CreateVolumeRequest,
     ) -> Answer<pb::CreateVolumeResponse> {
-        let order = Order::parse(&request)?;
+        let mut order = Order::parse(&request)?;
         let _locks = match order.source {
             Source::Volume(source) => self.locks.take(&[&order.name, source]).await?,
             _ => self.locks.take(&[&order.name]).await?,
         };
         let _permit = self.creations.acquire().await;
-        let volume = self.provision(&order).await;
+        let volume = self.provision(&mut order).await;
         // The clone keeps the blocks that it needs.
         if let Source::Volume(source) = order.source
             && names::is_valid(source)
@@ -302,11 +322,14 @@ impl Controller {
         })
     }
 
-    async fn provision(&self, order: &Order<'_>) -> Answer<Volume> {
+    async fn provision(&self, order: &mut Order<'_>) -> Answer<Volume> {
         let existing = self.api.find_volume(&order.name).await?;
         let is_new = existing.is_none();
         let volume = match existing {
             Some(volume) => {
+                if volume.share.as_ref().is_some_and(|share| share.read_only) {
+                    order.become_read_only_share();
+                }
                 order.check_repeats(&volume)?;
                 self.wait_ready(volume).await?
             }
@@ -342,7 +365,7 @@ impl Controller {
         Ok(volume)
     }
 
-    async fn create_new(&self, order: &Order<'_>) -> Answer<Volume> {
+    async fn create_new(&self, order: &mut Order<'_>) -> Answer<Volume> {
         let origin = match order.source {
             Source::Blank => {
                 let size_bytes = order.range.choose(order.min_bytes, DEFAULT_BYTES)?;
@@ -366,6 +389,9 @@ impl Controller {
         };
         let contents = self.contents_of(&origin).await?;
         if let Some(source) = self.api.find_volume(&origin.volume).await? {
+            if source.share.is_some() {
+                order.become_read_only_share();
+            }
             order.check_encryption(&source)?;
             order.check_share(&source, contents.as_deref())?;
         }

@@ -97,4 +97,12 @@ fn shares_and_block_volumes_never_stand_in_for_each_other() {
     admit(&storage, &media, "127.0.0.11");
     copy("media", shared("copy")).unwrap();
     assert_eq!(share(&storage, "copy")["allow"], json!([]));
+    assert_eq!(share(&storage, "copy")["read_only"], false);
+
+    let files = AccessType::Mount(MountVolume::default());
+    let readers = request("readers", capability(files, Mode::MultiNodeReaderOnly), &[]);
+    copy("media", readers.clone()).unwrap();
+    let repeated = copy("media", readers).unwrap();
+    assert_eq!(share(&storage, "readers")["read_only"], true);
+    driver.attach(&repeated, &node_id("w1")).unwrap();
 }
