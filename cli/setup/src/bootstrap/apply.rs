@@ -1,6 +1,7 @@
 //! Runs the checks and the steps on the hosts.
 
 use std::io::Write;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use proto_tls::tls::Token;
 use serde::Deserialize;
 
 use super::facts::{Facts, Role};
-use super::plan::{BASE_PROGRAMS, DEPENDENCIES, HostPlan, Phase, Plan, Step};
+use super::plan::{BASE_PROGRAMS, DEPENDENCIES, HostPlan, PORTAL_PORTS, Phase, Plan, Step};
 use super::pools::GROUP;
 use super::{BootstrapArgs, configs, program};
 use crate::failure::{Failure, Outcome};
@@ -228,6 +229,8 @@ impl<'a> Driver<'a> {
                     .run_with_file(name, &script, Path::new("/proc/self/exe"))
                     .await
             }
+            Step::DisableNfsServer => self.run(name, "systemctl disable --now nfs-server").await,
+            Step::StartMultipathd => self.run(name, "start_multipathd").await,
             Step::OpenPorts {
                 firewall,
                 ports,
@@ -265,10 +268,12 @@ impl<'a> Driver<'a> {
             }
             Step::Join { role, pools } => {
                 let token = self.token(&plan.admin.host, *role).await?;
-                let script = self.script(&format!(
-                    "set_up join --token-file - {}",
-                    options(host, pools)
-                ));
+                let mut command = format!("set_up join --token-file - {}", options(host, pools));
+                if *role == Role::Client && self.args.needs_network_portals() {
+                    let portal = SocketAddr::new(host.address.net.addr(), PORTAL_PORTS[0]);
+                    command += &format!(" --portal={}", quote(&portal.to_string()));
+                }
+                let script = self.script(&command);
                 self.shell.run_with_input(name, &script, token).await
             }
         }

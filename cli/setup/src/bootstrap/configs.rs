@@ -46,6 +46,7 @@ fn facts(path: &str, table: &Table) -> Vec<String> {
             add("name ", table.get("name"));
             add("listen ", table.get("control_listen"));
             add("listen ", table.get("listen"));
+            add("portal ", table.get("portal"));
             let pools = table.get("pools").and_then(Value::as_array);
             for pool in pools.into_iter().flatten() {
                 add("pool lvm:", pool.get("lvm"));

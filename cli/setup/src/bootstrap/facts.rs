@@ -1,5 +1,7 @@
 //! What a host has reported about itself.
 
+use std::net::SocketAddr;
+
 use cli_base::setup::network::{FIRST_PORT, GATEWAY_PORTS, NODE_PORTS};
 
 use crate::plan::Pending;
@@ -108,6 +110,13 @@ impl Facts {
         ["half-installed", "unpacked", "half-configured"]
             .iter()
             .any(|state| self.first(state).is_some())
+    }
+
+    pub(super) fn has_loopback_portal(&self) -> bool {
+        let portal = self
+            .first("portal")
+            .and_then(|it| it.parse::<SocketAddr>().ok());
+        portal.is_some_and(|portal| portal.ip().is_loopback())
     }
 
     pub(super) fn is_new(&self) -> bool {

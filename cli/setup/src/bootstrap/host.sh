@@ -68,6 +68,12 @@ install_rpm() { when_free dnf install -y --setopt=install_weak_deps=False "$@"; 
 # optional INSTALLER PACKAGE...
 optional() { ("$@") || { shift && echo "warning: could not install $*; md99 runs without"; }; }
 
+# Red Hat's multipathd does not start without its main file. Only that family has mpathconf.
+start_multipathd() {
+    [ -e /etc/multipath.conf ] || ! command -v mpathconf >/dev/null || mpathconf --enable
+    systemctl enable --now multipathd
+}
+
 # put MODE PATH TEXT
 put() {
     mkdir -p "${2%/*}"

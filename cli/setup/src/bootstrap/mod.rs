@@ -69,6 +69,14 @@ pub struct BootstrapArgs {
     /// Also run a gateway on each server, for hosts that both store and use volumes
     #[arg(long, visible_alias = "hyperconverged")]
     gateway: bool,
+    /// Prepare each gateway's host for NFS shares: the NFS server, a portal on the network and the
+    /// ports
+    #[arg(long)]
+    shares: bool,
+    /// Prepare each gateway's host for volumes with two gateways: multipathd, a portal on the
+    /// network and its ports
+    #[arg(long)]
+    multipath: bool,
     /// The storage network, such as 10.0.0.0/24, for hosts with several addresses
     #[arg(long, value_name = "CIDR")]
     network: Option<IpNet>,
@@ -130,6 +138,10 @@ impl BootstrapArgs {
         self.servers.iter().chain(&self.clients)
     }
 
+    fn needs_network_portals(&self) -> bool {
+        self.shares || self.multipath
+    }
+
     fn check(&self) -> Outcome {
         check_name("cluster name", &self.name)
             .map_err(|bad| Failure::usage(format!("--name: {bad}")))?;
@@ -137,6 +149,12 @@ impl BootstrapArgs {
             return Err(Failure::usage(format!(
                 "give at most {MAX_NODES} servers and {MAX_CLIENTS} clients"
             )));
+        }
+        if self.needs_network_portals() && !self.gateway && self.clients.is_empty() {
+            return Err(
+                Failure::usage("--shares and --multipath apply to the hosts of gateways")
+                    .next("add --client HOST or --gateway"),
+            );
         }
         for (at, host) in self.hosts().enumerate() {
             if self.hosts().take(at).any(|other| other == host) {

@@ -1,6 +1,7 @@
 //! Decides, without I/O, whether the hosts can form a cluster, and which steps each still needs.
 
 use ipnet::IpNet;
+use proto_cluster::cluster::NFS_PORT;
 use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 
 use super::BootstrapArgs;
@@ -14,9 +15,17 @@ use crate::{member_name, size};
 /// The programs that the checks themselves need.
 pub(super) const BASE_PROGRAMS: [&str; 7] = ["bash", "cmp", "find", "ip", "lsblk", "ss", "wipefs"];
 /// The programs whose packages a host gets if it needs them.
-pub(super) const DEPENDENCIES: [&str; 4] = ["lvm", "iscsiadm", "smartctl", "nft"];
+pub(super) const DEPENDENCIES: [&str; 7] = [
+    "lvm",
+    "iscsiadm",
+    "smartctl",
+    "nft",
+    "nfsdcld",
+    "mkfs.ext4",
+    "multipathd",
+];
 /// iSCSI, NVMe/TCP and NVMe discovery.
-const PORTAL_PORTS: [u16; 3] = [3260, 4420, 8009];
+pub(super) const PORTAL_PORTS: [u16; 3] = [3260, 4420, 8009];
 
 /// This program, and the packages that were given.
 pub(super) struct Software {
@@ -36,6 +45,9 @@ pub(super) enum Step<'a> {
     },
     InstallPackage(&'a Package),
     InstallProgram,
+    /// The package that bootstrap has just installed starts a server on the shares' port.
+    DisableNfsServer,
+    StartMultipathd,
     OpenPorts {
         firewall: &'static str,
         ports: Vec<u16>,
@@ -67,6 +79,8 @@ impl Step<'_> {
             Self::InstallDependencies { .. }
             | Self::InstallPackage(_)
             | Self::InstallProgram
+            | Self::DisableNfsServer
+            | Self::StartMultipathd
             | Self::OpenPorts { .. } => Phase::Prepare,
             Self::CreateGroup(_) => Phase::Disks,
             Self::Init { .. } => Phase::Init,
@@ -93,6 +107,8 @@ impl Step<'_> {
                 format!("install the package md99 {}", package.version)
             }
             Self::InstallProgram => "install this program and its units".to_owned(),
+            Self::DisableNfsServer => "disable the unit nfs-server".to_owned(),
+            Self::StartMultipathd => "enable and start multipathd".to_owned(),
             Self::OpenPorts {
                 firewall,
                 ports,
@@ -165,19 +181,29 @@ impl<'a> Plan<'a> {
             let pools::Pools {
                 disks,
                 specs: pools,
-                notes,
+                mut notes,
             } = pools::choose(facts, &args.pools)?;
             let mut steps = Vec::new();
+            steps.extend(dependencies(args, facts, &pools)?);
             if !facts.is_complete() {
-                steps.extend(dependencies(facts, &pools)?);
                 steps.extend(install);
                 if facts.has_unfinished_package() {
                     // apt may refuse the dependencies until the package is repaired.
                     steps.reverse();
                 }
-                if !args.keep_firewall {
-                    steps.extend(openings(facts, address));
-                }
+            }
+            steps.extend(services(args, facts));
+            if !args.keep_firewall {
+                steps.extend(openings(args, facts, address));
+            }
+            // A new portal would cut off the initiators that use the old one.
+            if args.needs_network_portals() && facts.has_loopback_portal() {
+                notes.push(format!(
+                    "its portal stays on loopback; run `md99 set-portal {}` there",
+                    address.net.addr()
+                ));
+            }
+            if !facts.is_complete() {
                 if !disks.is_empty() {
                     steps.push(Step::CreateGroup(disks));
                 }
@@ -357,7 +383,11 @@ fn installation<'a>(
     Ok(Some(Step::InstallProgram))
 }
 
-fn dependencies(facts: &Facts, pools: &[String]) -> Outcome<Option<Step<'static>>> {
+fn dependencies(
+    args: &BootstrapArgs,
+    facts: &Facts,
+    pools: &[String],
+) -> Outcome<Option<Step<'static>>> {
     let format = Format::of_host(&facts.report);
     // An interrupted dpkg leaves the programs of packages that are not configured.
     let lacks = |program: &str| {
@@ -365,19 +395,35 @@ fn dependencies(facts: &Facts, pools: &[String]) -> Outcome<Option<Step<'static>
     };
     let mut required = Vec::new();
     let mut optional = Vec::new();
-    if lacks("lvm") && pools.iter().any(|pool| pool.starts_with("lvm:")) {
+    let named = |deb, rpm| {
+        if format == Some(Format::Rpm) {
+            rpm
+        } else {
+            deb
+        }
+    };
+    let has_gateway = facts.role.has_gateway();
+    // A member gets only the packages that a flag asks for.
+    let is_joining = !facts.is_complete();
+    if is_joining && lacks("lvm") && pools.iter().any(|pool| pool.starts_with("lvm:")) {
         required.push("lvm2");
     }
-    if lacks("iscsiadm") && facts.role.has_gateway() {
-        required.push(match format {
-            Some(Format::Rpm) => "iscsi-initiator-utils",
-            _ => "open-iscsi",
-        });
+    if is_joining && lacks("iscsiadm") && has_gateway {
+        required.push(named("open-iscsi", "iscsi-initiator-utils"));
     }
-    if lacks("smartctl") && facts.role.has_node() {
+    if args.shares && lacks("nfsdcld") && has_gateway {
+        required.push(named("nfs-kernel-server", "nfs-utils"));
+    }
+    if args.shares && lacks("mkfs.ext4") && has_gateway {
+        required.push("e2fsprogs");
+    }
+    if args.multipath && lacks("multipathd") && has_gateway {
+        required.push(named("multipath-tools", "device-mapper-multipath"));
+    }
+    if is_joining && lacks("smartctl") && facts.role.has_node() {
         optional.push("smartmontools");
     }
-    if lacks("nft") {
+    if is_joining && lacks("nft") {
         optional.push("nftables");
     }
     match format {
@@ -395,22 +441,46 @@ fn dependencies(facts: &Facts, pools: &[String]) -> Outcome<Option<Step<'static>
     }
 }
 
-/// The cluster's ports require TLS. A portal does not, so it opens only to its own subnet.
-fn openings(facts: &Facts, address: Address<'_>) -> Vec<Step<'static>> {
+/// An NFS server that the host already has may be in use, so it stays.
+fn services(args: &BootstrapArgs, facts: &Facts) -> Vec<Step<'static>> {
+    let mut steps = Vec::new();
+    if args.shares && facts.role.has_gateway() && facts.says("lacks nfsdcld") {
+        steps.push(Step::DisableNfsServer);
+    }
+    if args.multipath && facts.role.has_gateway() {
+        steps.push(Step::StartMultipathd);
+    }
+    steps
+}
+
+/// The cluster's ports require TLS. A portal and NFS do not, so they open only to their own subnet.
+fn openings(args: &BootstrapArgs, facts: &Facts, address: Address<'_>) -> Vec<Step<'static>> {
+    let is_joining = !facts.is_complete();
+    let mut local_ports = Vec::new();
+    if is_joining && facts.role == Role::Hyperconverged
+        || args.needs_network_portals() && facts.role.has_gateway()
+    {
+        local_ports.extend(PORTAL_PORTS);
+    }
+    if args.shares && facts.role.has_gateway() {
+        local_ports.push(NFS_PORT);
+    }
     let mut steps = Vec::new();
     for firewall in ["firewalld", "ufw"] {
         if !facts.says(&format!("firewall {firewall}")) {
             continue;
         }
-        steps.push(Step::OpenPorts {
-            firewall,
-            ports: facts.role.ports(),
-            from: None,
-        });
-        if facts.role == Role::Hyperconverged {
+        if is_joining {
             steps.push(Step::OpenPorts {
                 firewall,
-                ports: PORTAL_PORTS.to_vec(),
+                ports: facts.role.ports(),
+                from: None,
+            });
+        }
+        if !local_ports.is_empty() {
+            steps.push(Step::OpenPorts {
+                firewall,
+                ports: local_ports.clone(),
                 from: Some(address.net.trunc()),
             });
         }

@@ -117,6 +117,30 @@ fn each_host_gets_the_packages_of_its_system_and_role() {
 }
 
 #[test]
+fn shares_and_multipath_prepare_new_and_old_gateways_but_no_server() {
+    const OPEN: &str = "open TCP 3260, 4420, 8009, 2049 in ufw for 10.0.0.0/24";
+    const START: &str = "enable and start multipathd";
+    let bare = "lacks nfsdcld\nlacks multipathd\nfirewall ufw";
+    let gateway = "program 0.6.0 (build b)\nfile gateway.toml\ncluster c1\nportal 127.0.0.1:3260";
+    let hosts = [
+        server(1, &[MEMBER, "file admin", bare]),
+        host(Role::Client, 2, &[gateway, "lacks nft\nfirewall ufw"]),
+        host(Role::Client, 3, &[bare]),
+    ];
+    let plan = planned(&["--shares", "--multipath"], &hosts).unwrap();
+    assert!(plan[0].is_empty());
+    let note = "its portal stays on loopback; run `md99 set-portal 10.0.0.2` there";
+    assert_eq!(plan[1], [START, OPEN, note]);
+    let install = "install nfs-kernel-server, multipath-tools";
+    assert_eq!(
+        plan[2][..4],
+        [install, INSTALL, "disable the unit nfs-server", START]
+    );
+    assert_eq!(plan[2][5..], [OPEN, "join with a gateway"]);
+    assert!(planned(&[], &hosts).unwrap()[1].is_empty());
+}
+
+#[test]
 fn a_partly_installed_package_is_repaired_before_anything_else() {
     for state in ["half-installed", "unpacked", "half-configured"] {
         let report = format!("{state} 0.6.0-1\nprogram {VERSION}\nlacks lvm");
