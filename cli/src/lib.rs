@@ -267,6 +267,9 @@ pub fn main() -> ExitCode {
             // configuration.
             let _ = rustix::process::configure_io_flusher_behavior(true);
         }
+        if matches!(&cli.command, Command::Shares(args) if args.relay) {
+            return commands::share_agent::relay();
+        }
         log::start_writer()?;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         if daemon {

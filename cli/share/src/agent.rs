@@ -184,6 +184,7 @@ async fn keep(root: Root, mut orders: watch::Receiver<Order>, reporter: Reporter
                     stop: stop.clone(),
                     reporter: reporter.clone(),
                     probe_source: Default::default(),
+                    relay: Default::default(),
                     io_error_ms: Arc::clone(&io_error_ms),
                 };
                 running.set(server::run(Arc::new(server)).fuse());

@@ -5,6 +5,7 @@
 //! - `decide`: when a share's server starts and stops;
 //! - `host`: whether this host can run a server;
 //! - `server`: one mount of a volume, from its login to its logout;
+//! - `process`: runs the relay as a process without privileges;
 //! - `relay`: passes the clients' requests to nfsd, and answers those that a failover repeats;
 //! - `nfs`: the parts of NFS that the relay and the probe need;
 //! - `sys`: system calls that no dependency wraps safely.
@@ -16,6 +17,7 @@ mod decide;
 mod host;
 // Public only for the fuzz targets, as is `ledger`.
 pub mod nfs;
+mod process;
 mod relay;
 mod server;
 mod sys;
@@ -25,6 +27,7 @@ use proto_cluster::cluster::{Reason, ReasonCode};
 
 pub use self::agent::run;
 pub use self::host::missing_programs;
+pub use self::process::ConfinedRelay;
 pub use self::relay::ledger;
 
 /// Adds the attempt to an error.

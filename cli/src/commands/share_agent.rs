@@ -17,6 +17,17 @@ pub struct AgentArgs {
     /// Load kernel modules with the host's modprobe; for a container in the host's PID namespace
     #[arg(long)]
     enter_host: bool,
+    /// Be the NFS relay of one share; only the agent gives this flag
+    #[arg(long, hide = true)]
+    pub(crate) relay: bool,
+}
+
+/// Call it before the process starts a thread.
+pub(crate) fn relay() -> Outcome {
+    let relay = cli_share::ConfinedRelay::new()?;
+    crate::log::start_writer()?;
+    end_on_panic();
+    Ok(relay.run()?)
 }
 
 /// Serves the gateway's shares until a stop signal, then unmounts them.

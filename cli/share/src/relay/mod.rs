@@ -1,5 +1,5 @@
 //! The relay between a share's clients and nfsd, which listens only in its own network namespace.
-//! It runs on the server's thread.
+//! It runs in a process of its own, on one thread.
 //!
 //! - here: admits clients, and decides whether nfsd's errors may reach them;
 //! - `access`: what a client may do;
@@ -27,7 +27,6 @@ use std::time::Duration;
 use cli_host::Failure;
 use client_block::clock::now_ms;
 use client_gateway::gateway::shares::Order;
-use proto_cluster::cluster::{Reason, ReasonCode};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
@@ -57,7 +56,7 @@ const MAX_REFUSED: usize = 8;
 /// After an I/O error has restarted the server, further ones reach the clients for this long.
 const IO_ERROR_MEMORY_MS: u64 = 600_000;
 /// `status` reports a call that nfsd has not answered for this long.
-const HUNG_MS: u64 = 10_000;
+pub const HUNG_MS: u64 = 10_000;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Whether the loss of the volume can cause this status.
@@ -192,15 +191,8 @@ impl Relay {
         self.peers.borrow().len()
     }
 
-    /// The probe's request needs neither the file system nor nfsdcld, so it misses their hangs (F8).
-    pub fn warning(&self) -> Option<Reason> {
-        let cause = format!(
-            "an NFS request has waited for more than {} s",
-            HUNG_MS / 1000
-        );
-        let next = "if the volume's I/O is not slow, see `dmesg` on the owner's host, and make the partner the owner";
-        (now_ms() < self.hung_until_ms.get())
-            .then(|| Reason::new(ReasonCode::IoSlow, cause).with_next(next))
+    pub fn has_hung_call(&self) -> bool {
+        now_ms() < self.hung_until_ms.get()
     }
 
     pub fn clients(&self) -> Vec<IpAddr> {

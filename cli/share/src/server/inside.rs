@@ -1,25 +1,26 @@
-//! The thread that has a server's own network, mounts and host name. It runs the relay.
+//! The thread that has a server's own network, mounts and host name. It starts nfsd and the relay.
 //!
 //! The namespaces end with the thread. The kernel then stops nfsd and unmounts the volume, even if
 //! the agent was killed.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cli_host::Outcome;
 use cli_host::disk::Disk;
+use client_gateway::gateway::shares::Order;
 use proto_cluster::cluster::ServedShare;
 use tokio::net::TcpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
-use tokio::task::LocalSet;
 
-use super::files::{Files, Mounted};
+use super::files::{BASE, Files, Mounted};
 use super::groups::Groups;
 use super::nfsd::{self, Nfsd};
 use super::{Server, upkeep};
-use crate::relay::Relay;
-use crate::relay::ledger::Ledger;
+use crate::process::RelayProcess;
+use crate::relay::ledger::Store;
 use crate::{Attempt, sys};
 
 const BACKLOG: u32 = 256;
@@ -47,11 +48,26 @@ fn run(server: &Server, disk: &Disk, socket: TcpSocket, usage: &Usage, host: &Ha
     let order = &server.order;
     sys::enter_new_namespaces().cannot("create the server's namespaces")?;
     let mounted = Mounted::new(disk, order.volume)?;
-    let files = Files::open(nfsd::fsid(order.volume));
-    let ledger = files
-        .and_then(|files| Ledger::open(Box::new(files)))
-        .cannot("read the record of recent changes")?;
-    let mut nfsd = mounted.with_reserve_freed(|| Nfsd::start(order))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime.cannot("start the server's thread")?;
+    let mut nfsd;
+    let mut relay = {
+        let _context = runtime.enter();
+        start_relay(order, &socket).cannot("start the NFS relay")?
+    };
+    let has_ledger = runtime.block_on(async {
+        tokio::select! {
+            biased;
+            () = server.stopped() => Ok(false),
+            opened = relay.await_ledger() => opened.map(|()| true),
+        }
+    });
+    if !has_ledger? {
+        return Ok(());
+    }
+    nfsd = mounted.with_reserve_freed(|| Nfsd::start(order))?;
     let groups = order.options.manage_gids.then(Groups::open).transpose()?;
     let serve_groups = async {
         match &groups {
@@ -59,35 +75,30 @@ fn run(server: &Server, disk: &Disk, socket: TcpSocket, usage: &Usage, host: &Ha
             None => std::future::pending().await,
         }
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime = runtime.cannot("start the relay")?;
     let io_error_ms = server.io_error_ms.load(Ordering::Relaxed);
-    let tasks = LocalSet::new();
-    let ended = tasks.block_on(&runtime, async {
-        let listener = socket
-            .listen(BACKLOG)
-            .cannot(&format!("listen on {}", order.listen))?;
-        let relay = Relay::new(
-            nfsd::ADDRESS,
-            order.clone(),
-            server.orders.clone(),
-            ledger,
-            server.io_error_ms.clone(),
-        );
+    let ended = runtime.block_on(async {
+        // The relay keeps the socket open.
+        let listener = socket.listen(BACKLOG);
+        drop(listener.cannot(&format!("listen on {}", order.listen))?);
         tokio::select! {
             biased;
+            ended = relay.run(server, nfsd::ADDRESS) => ended,
             () = server.stopped() => Ok(()),
-            failure = relay.run(listener, &server.probe_source) => Err(failure),
-            ended = upkeep::run(server, disk, &relay, &mut nfsd, usage) => ended,
+            ended = upkeep::run(server, disk, &mut nfsd, usage) => ended,
             ended = serve_groups => ended,
         }
     });
-    drop(tasks);
+    drop(relay);
     server.stop.send_replace(true);
     if server.io_error_ms.load(Ordering::Relaxed) != io_error_ms {
         mounted.abort();
     }
     ended
+}
+
+fn start_relay(order: &Order, socket: &TcpSocket) -> io::Result<RelayProcess> {
+    let files: Arc<dyn Store> = Arc::new(Files::open(nfsd::fsid(order.volume))?);
+    let root = format!("{BASE}/relay");
+    std::fs::create_dir(&root)?;
+    RelayProcess::start(&root, socket, &files)
 }

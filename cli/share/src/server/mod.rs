@@ -17,8 +17,8 @@ mod volume;
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use cli_host::disk::Disk;
@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::agent::Reporter;
 use crate::decide::{Blame, serves_from_ms, serves_until_ms};
 use crate::nfs::probe::Probe;
-use crate::relay::ProbeSource;
+use crate::process::RelayReport;
 use crate::{Attempt, host};
 
 /// How long a stopping server may take to unmount before its I/O is failed.
@@ -54,7 +54,10 @@ pub struct Server {
     pub orders: watch::Receiver<Order>,
     pub stop: watch::Sender<bool>,
     pub reporter: Reporter,
-    pub probe_source: ProbeSource,
+    /// The source of the probe's next connection.
+    pub probe_source: watch::Sender<Option<SocketAddr>>,
+    /// The relay's latest report.
+    pub relay: watch::Sender<RelayReport>,
     /// Until when the relay passes I/O errors on.
     pub io_error_ms: Arc<AtomicU64>,
 }
@@ -238,10 +241,13 @@ impl Server {
                 }?;
                 // This fails unless this host has the address, so no other host is asked.
                 socket.bind(SocketAddr::new(target.ip(), 0))?;
-                *self
-                    .probe_source
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner) = Some(socket.local_addr()?);
+                let source = Some(socket.local_addr()?);
+                self.probe_source.send_replace(source);
+                let _ = self
+                    .relay
+                    .subscribe()
+                    .wait_for(|it| it.probe == source)
+                    .await;
                 Probe::open(socket.connect(target).await?).await?
             }
         };

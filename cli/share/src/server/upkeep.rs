@@ -14,7 +14,7 @@ use super::Server;
 use super::files::{VOLUME, open_trimmed};
 use super::inside::Usage;
 use super::nfsd::Nfsd;
-use crate::relay::Relay;
+use crate::relay::HUNG_MS;
 use crate::{Attempt, blocking, reason, sys};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,13 +28,7 @@ const TRIM_STEP_BYTES: u64 = 1 << 30;
 const NEARLY_FULL_PERCENT: u64 = 5;
 
 /// Returns only if the server must restart.
-pub async fn run(
-    server: &Server,
-    disk: &Disk,
-    relay: &Relay,
-    nfsd: &mut Nfsd,
-    usage: &Usage,
-) -> Outcome {
+pub async fn run(server: &Server, disk: &Disk, nfsd: &mut Nfsd, usage: &Usage) -> Outcome {
     let chore_fault = RefCell::new(None);
     let chores = async {
         // An earlier server may have stopped before it had grown the file system.
@@ -52,7 +46,8 @@ pub async fn run(
     let watch = async {
         loop {
             nfsd.check_tracker()?;
-            nfsd.provide_for(relay.connections()).await?;
+            let relay = server.relay.borrow().clone();
+            nfsd.provide_for(relay.connections).await?;
             if disk.size_bytes() == 0 {
                 return Err(Failure::new("its volume was disconnected").next("see `dmesg`"));
             }
@@ -61,7 +56,7 @@ pub async fn run(
                 return Err(Failure::new("its file system has recorded errors").next("see `dmesg`"));
             }
             let space = statvfs(VOLUME).cannot("measure the share")?;
-            let clients = relay.clients();
+            let clients = relay.clients;
             let used_bytes = (space.f_blocks - space.f_bfree) * space.f_frsize;
             usage.send_replace(Some(ServedShare {
                 clients: clients.len() as u32,
@@ -70,7 +65,7 @@ pub async fn run(
             }));
             let warnings = [
                 fullness(&server.order.name, &space),
-                relay.warning(),
+                relay.has_hung_call.then(hang),
                 chore_fault.borrow().clone(),
             ];
             server.report(|mount| {
@@ -84,6 +79,16 @@ pub async fn run(
         ended = chores => ended,
         ended = watch => ended,
     }
+}
+
+/// The probe's request needs neither the file system nor nfsdcld, so it misses their hangs (F8).
+fn hang() -> Reason {
+    let cause = format!(
+        "an NFS request has waited for more than {} s",
+        HUNG_MS / 1000
+    );
+    let next = "if the volume's I/O is not slow, see `dmesg` on the owner's host, and make the partner the owner";
+    Reason::new(ReasonCode::IoSlow, cause).with_next(next)
 }
 
 fn fullness(name: &str, space: &StatVfs) -> Option<Reason> {

@@ -103,7 +103,7 @@ impl Connection {
             .map(Self::of)
     }
 
-    pub(super) fn of(stream: UnixStream) -> (Self, Sender) {
+    pub fn of(stream: UnixStream) -> (Self, Sender) {
         let (reader, writer) = stream.into_split();
         (Self(BufReader::new(reader)), Sender(writer))
     }
