@@ -52,4 +52,8 @@ def idle_connections() -> None:
     assert all(is_answered(stream) for stream in streams)
 
 
-{"long-removal": long_removal, "idle-connections": idle_connections}[sys.argv[1]]()
+def null_from_any_port() -> None:
+    assert is_answered(connect(0))
+
+
+globals()[sys.argv[1].replace("-", "_")]()

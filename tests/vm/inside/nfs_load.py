@@ -127,10 +127,13 @@ def lose_replies():
         "mkdir": lambda at: os.mkdir(f"{at}/new"),
         "symlink": lambda at: os.symlink("old", f"{at}/new"),
         "create": lambda at: os.close(create(f"{at}/new", os.O_EXCL)),
+        "set": lambda at: os.setxattr(f"{at}/old", "user.a", b"b", os.XATTR_CREATE),
+        "unset": lambda at: os.removexattr(f"{at}/old", "user.a"),
     }
     for name in changes:
         os.mkdir(f"{OWN}/{name}")
         os.close(create(f"{OWN}/{name}/old"))
+    changes["set"](f"{OWN}/unset")
     rules = "type filter hook input priority 0; tcp sport 2049 drop;"
     mute = ["nft", f"table ip mute {{ chain in {{ {rules} }}; }}"]
     muted = threading.Barrier(len(changes), lambda: subprocess.run(mute, check=True))
@@ -147,8 +150,11 @@ def lose_replies():
     with ThreadPoolExecutor(len(changes)) as pool:
         list(pool.map(change, changes))
     for name in changes:
-        expected = {"rename": ["new"], "unlink": []}.get(name, ["new", "old"])
+        others = {"rename": ["new"], "unlink": [], "set": ["old"], "unset": ["old"]}
+        expected = others.get(name, ["new", "old"])
         assert sorted(os.listdir(f"{OWN}/{name}")) == expected, name
+    assert os.listxattr(f"{OWN}/set/old") == ["user.a"]
+    assert os.listxattr(f"{OWN}/unset/old") == []
 
 
 os.makedirs(OWN, exist_ok=True)

@@ -24,9 +24,36 @@ in_server() { nsenter --target "$(pgrep -nx nfsdcld)" --mount "$@"; }
 
 has_files() { in_server ls -d "${@/#//run/md99-shares/volume/files/}"; }
 
-has_no_server() { ! pgrep -x 'nfsd|nfsdcld' && ! compgen -G '/sys/class/nvme/*'; }
+# has_attributes FILE NAMES: the file has exactly these extended attributes.
+has_attributes() {
+    [ "$(in_server python3 -c 'import os, sys; print(*os.listxattr(sys.argv[1]))' "/run/md99-shares/volume/files/$1")" = "$2" ]
+}
+
+has_no_server() { ! pgrep -x 'nfsd|nfsdcld|md99-nfs-relay' && ! compgen -G '/sys/class/nvme/*'; }
 
 replayed_changes() { journalctl -u md99-shares | grep -c 'the previous server had made'; }
+
+refused_clients() { journalctl -u md99-shares | grep -c 'NFS client refused' || true; }
+
+relay_is_confined() {
+    local relay task
+    relay=/proc/$(pgrep -nx md99-nfs-relay)
+    for task in "$relay"/task/*; do
+        equal "the rights of $task" "$(grep -E '^(Uid|Gid|Groups|Cap...|NoNewPrivs):' "$task/status" | cut -f 2- | xargs)" \
+            "$(echo 65533{,,,,,,,} 0000000000000000{,,,,} 1)"
+    done
+    grep -E '^Max data size +1610612736 +1610612736' "$relay/limits"
+    equal 'the files in its root' "$(ls -A "$relay/root/")" ''
+    equal 'its open files' "$(find "$relay/fd" -lname '/*' ! -lname /dev/null)" ''
+    systemd-analyze security md99-shares | tail -n 1
+}
+
+# The user 2000 is in the groups 2001 to 2020.
+add_user_of_many_groups() {
+    local group
+    echo 'many:x:2000:2000::/:/bin/false' >>/etc/passwd
+    for group in {2001..2020}; do echo "group$group:x:$group:many"; done >>/etc/group
+}
 
 # stall SECONDS: no write to the share ends for that long. nfsd must still count the lease of client-1 as renewed.
 stall() {
@@ -85,6 +112,23 @@ take_pause() {
     cat events >&2
     awk '$3 > most { most = $3 } END { print most + 0 }' events
     : >events
+}
+
+# as_user ID COMMAND...: runs it in the groups 2001 to 2020.
+as_user() { setpriv --reuid "$1" --regid "$1" --groups "$(seq -s , 2001 2020)" "${@:2}"; }
+
+# NFS 4.1 would refuse the first two steps, and send the copy through this host.
+uses_nfs_4_2() {
+    fallocate --length 9M /mnt/sparse
+    python3 -c 'import os; os.setxattr("/mnt/sparse", "user.a/b", b"c"); assert os.getxattr("/mnt/sparse", "user.a/b") == b"c"'
+    dd if=/dev/urandom of=/mnt/sparse bs=1M count=1 seek=8 conv=fsync
+    fallocate --punch-hole --length 8M /mnt/sparse
+    python3 -c 'import os; assert os.lseek(os.open("/mnt/sparse", os.O_RDONLY), 0, os.SEEK_DATA) == 8 << 20'
+    cp --sparse=never /mnt/sparse /mnt/dense
+    python3 -c 'import os; a, b = open("/mnt/dense"), open("/mnt/copy", "w"); [os.copy_file_range(a.fileno(), b.fileno(), 9 << 20) for _ in range(9)]'
+    grep -E '^\s+COPY: [1-9]' /proc/self/mountstats
+    cmp /mnt/sparse /mnt/copy
+    rm /mnt/{sparse,dense,copy}
 }
 
 is_larger_than() { [ "$(df --block-size=1M --output=size "$1" | tail -n 1)" -gt "$2" ]; }
