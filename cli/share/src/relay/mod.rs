@@ -1,11 +1,13 @@
 //! The relay between a share's clients and nfsd, which listens only in its own network namespace.
-//! It runs on the server's thread.
+//! It runs in a process of its own, on one thread.
 //!
 //! - here: admits clients, and decides whether nfsd's errors may reach them;
+//! - `access`: what a client may do;
 //! - `connection`: passes one client's calls and replies on;
 //! - `ledger` and `names`: recognise the changes that a failover repeats;
 //! - `own_calls`: renews a waiting client's lease, and learns the outcome of an interrupted change.
 
+pub mod access;
 mod connection;
 pub mod ledger;
 mod names;
@@ -25,36 +27,52 @@ use std::time::Duration;
 use cli_host::Failure;
 use client_block::clock::now_ms;
 use client_gateway::gateway::shares::Order;
-use proto_cluster::cluster::{Reason, ReasonCode};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
+use self::access::Access;
+use self::connection::refuse;
 use self::ledger::Ledger;
 use self::names::{Creations, NameLocks};
-use crate::blocking;
 use crate::decide::serves_until_ms;
 use crate::nfs::status;
+use crate::{blocking, sys};
 
 /// The calls that all connections may have in nfsd, beyond one of their own. Further ones wait.
 pub const SHARED_TURNS: usize = 48;
 /// A further connection is closed.
-const MAX_CONNECTIONS: usize = 256;
+pub const MAX_CONNECTIONS: usize = 256;
+/// The last connections are kept for addresses that have fewer than [`OWN_CONNECTIONS`] (F10).
+const RESERVED_CONNECTIONS: usize = 64;
+/// The most that Linux opens for a mount.
+const OWN_CONNECTIONS: usize = 16;
+/// The unfinished calls that all connections may have, beyond a few of their own. Further ones
+/// wait, which bounds the relay's memory.
+const SHARED_BUFFERS: usize = 256;
 /// nfsd's own limit, which is out of reach. It also counts the relay's own and closing connections.
 pub const NFSD_CONNECTIONS: usize = 16 * MAX_CONNECTIONS;
 /// Most refused connections that get denials at a time. Further ones are closed.
 const MAX_REFUSED: usize = 8;
-/// Only root can send from a lower port. Any other user could claim to be anyone.
-const FIRST_USER_PORT: u16 = 1024;
 /// After an I/O error has restarted the server, further ones reach the clients for this long.
 const IO_ERROR_MEMORY_MS: u64 = 600_000;
 /// `status` reports a call that nfsd has not answered for this long.
-const HUNG_MS: u64 = 10_000;
+pub const HUNG_MS: u64 = 10_000;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Whether the loss of the volume can cause this status.
 fn is_suspect(status: u32) -> bool {
     use status::*;
     matches!(status, IO | NOSPC | ROFS | STALE | SERVERFAULT)
+}
+
+/// Whether a client gets a further connection beside those of `peers`.
+fn has_room(peers: &[SocketAddr], client: IpAddr) -> bool {
+    let own = peers.iter().filter(|peer| peer.ip() == client).count();
+    if own < OWN_CONNECTIONS {
+        peers.len() < MAX_CONNECTIONS
+    } else {
+        peers.len() < MAX_CONNECTIONS - RESERVED_CONNECTIONS
+    }
 }
 
 /// The source of the probe's connection, which needs no entry in the list.
@@ -69,6 +87,7 @@ pub struct Relay {
     /// Until when I/O errors are passed on. It outlives the server.
     io_error_ms: Arc<AtomicU64>,
     turns: Arc<Semaphore>,
+    buffers: Arc<Semaphore>,
     /// One renewal at a time uses a spare thread of nfsd.
     renewal: tokio::sync::Mutex<()>,
     locks: NameLocks,
@@ -96,6 +115,7 @@ impl Relay {
             ledger: Arc::new(ledger),
             io_error_ms,
             turns: Arc::new(Semaphore::new(SHARED_TURNS)),
+            buffers: Arc::new(Semaphore::new(SHARED_BUFFERS)),
             renewal: tokio::sync::Mutex::default(),
             locks: NameLocks::default(),
             creations: RefCell::default(),
@@ -128,42 +148,39 @@ impl Relay {
                     self.clone(),
                     stream,
                     peer.ip(),
+                    Access::Write,
                     std::future::pending(),
                 ));
-            } else if let Some(cause) = self.refusal(peer) {
-                let share = &self.orders.borrow().name;
-                tracing::warn!(share, client = %peer.ip(), "NFS client refused: {cause}");
-                while refused.try_join_next().is_some() {}
-                if refused.len() < MAX_REFUSED {
-                    refused.spawn_local(connection::refuse(stream));
+                continue;
+            }
+            let share = &self.mounted.name;
+            match Access::of(&self.orders.borrow().options, peer) {
+                Ok(access) if has_room(&self.peers.borrow(), peer.ip()) => {
+                    self.peers.borrow_mut().push(peer);
+                    tokio::task::spawn_local(self.clone().serve_client(stream, peer, access));
                 }
-            } else if self.connections() < MAX_CONNECTIONS {
-                self.peers.borrow_mut().push(peer);
-                tokio::task::spawn_local(self.clone().serve_client(stream, peer));
-            } else {
-                tracing::warn!(client = %peer.ip(), "NFS client refused: the share has {MAX_CONNECTIONS} connections");
+                Ok(_) => {
+                    tracing::warn!(share, client = %peer.ip(), connections = self.connections(), "NFS client refused: the share has too many connections");
+                }
+                Err(refusal) => {
+                    while refused.try_join_next().is_some() {}
+                    if refused.len() < MAX_REFUSED {
+                        refused.spawn_local(refuse(stream, share.clone(), peer.ip(), refusal));
+                    }
+                }
             }
         }
     }
 
-    fn refusal(&self, peer: SocketAddr) -> Option<&'static str> {
-        if !self.orders.borrow().options.admits(peer.ip()) {
-            Some("its address is not on the share's list; see `cluster set-share`")
-        } else if peer.port() >= FIRST_USER_PORT {
-            Some("its source port is not privileged; mount without noresvport")
-        } else {
-            None
-        }
-    }
-
-    async fn serve_client(self: Rc<Self>, stream: TcpStream, peer: SocketAddr) {
+    /// A client whose access changes loses its connection, and keeps its session on the next one.
+    async fn serve_client(self: Rc<Self>, stream: TcpStream, peer: SocketAddr, access: Access) {
         let mut orders = self.orders.clone();
         let revoked = async move {
             let _ = orders
-                .wait_for(|order| !order.options.admits(peer.ip()))
+                .wait_for(|order| Access::of(&order.options, peer) != Ok(access))
                 .await;
         };
-        connection::serve(self.clone(), stream, peer.ip(), revoked).await;
+        connection::serve(self.clone(), stream, peer.ip(), access, revoked).await;
         let mut peers = self.peers.borrow_mut();
         if let Some(index) = peers.iter().position(|known| *known == peer) {
             peers.swap_remove(index);
@@ -174,15 +191,8 @@ impl Relay {
         self.peers.borrow().len()
     }
 
-    /// The probe's request needs neither the file system nor nfsdcld, so it misses their hangs (F8).
-    pub fn warning(&self) -> Option<Reason> {
-        let cause = format!(
-            "an NFS request has waited for more than {} s",
-            HUNG_MS / 1000
-        );
-        let next = "if the volume's I/O is not slow, see `dmesg` on the owner's host, and make the partner the owner";
-        (now_ms() < self.hung_until_ms.get())
-            .then(|| Reason::new(ReasonCode::IoSlow, cause).with_next(next))
+    pub fn has_hung_call(&self) -> bool {
+        now_ms() < self.hung_until_ms.get()
     }
 
     pub fn clients(&self) -> Vec<IpAddr> {
@@ -190,8 +200,10 @@ impl Relay {
         clients.into_iter().collect()
     }
 
-    async fn connect(&self) -> io::Result<TcpStream> {
-        match TcpStream::connect(self.nfsd).await {
+    async fn connect(&self, access: Access) -> io::Result<TcpStream> {
+        let socket = TcpSocket::new_v4()?;
+        sys::bind_without_port(&socket, access.source())?;
+        match socket.connect(self.nfsd).await {
             Ok(nfsd) => nfsd.set_nodelay(true).map(|()| nfsd),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 Err(self.fail("nfsd has stopped"))
@@ -220,6 +232,7 @@ impl Relay {
     }
 
     /// Fails if an error comes from the loss of the volume, which the next server will not see (F4).
+    /// Otherwise it commits every earlier change.
     async fn check_error(&self, error: u32) -> io::Result<()> {
         // A flush fails once after the replicas have lost their caches (R9). A new mount replays
         // the journal, and makes the clients repeat their writes. A bad block fails again.
