@@ -97,7 +97,7 @@ pub fn words(step: &NextStep) -> String {
             format!("give {gateway} a network portal: run `cluster set-portal ADDRESS` on its host")
         }
         DropFloatingIp { volume } => format!("run `cluster export-volume {volume} --floating-ip none`"),
-        MoveExports => "serve its volumes elsewhere (`cluster export-volume`), or unexport them".into(),
+        MoveExports => "serve its volumes elsewhere (`cluster export-volume`, with --ha for a new partner), or unexport them".into(),
         ReachGateway { volume } => {
             format!("repeat this on the gateway's host, or run `cluster unexport-volume {volume}` first")
         }

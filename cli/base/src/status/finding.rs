@@ -1,6 +1,7 @@
 //! One problem with the volumes that it affects, and the merging of the findings that have one
 //! cause.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
@@ -377,8 +378,9 @@ fn merge_group(first: &Finding, rest: &[&Finding]) -> Finding {
         }
     }
     // Only a volume's own finding tells the gateway's role, and that the volume can be moved.
+    let worst = rest.iter().min_by_key(|other| Reverse(other.health));
     if let (Some(Origin::Gateway(_)), Some(effect), true) =
-        (&first.origin, rest.first(), first.impacts.is_empty())
+        (&first.origin, worst, first.impacts.is_empty())
     {
         merged.reason.next.clone_from(&effect.reason.next);
         if rest

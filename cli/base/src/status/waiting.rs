@@ -143,7 +143,7 @@ impl Waiting<'_> {
         let nodes = self.members_absent();
         match (self.outlook, self.code) {
             (Some(Outlook::Timer { ms }), _) => format!(
-                "do nothing: it goes on by itself after {}, with the replicas that answer; {show} lists them",
+                "do nothing: it goes on by itself after {} of waiting in all, with the replicas that answer; {show} lists them",
                 render::span(Duration::from_millis(*ms))
             ),
             (Some(Outlook::SecondReplica), _) if !nodes.is_empty() => format!(
