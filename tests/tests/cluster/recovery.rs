@@ -137,6 +137,35 @@ async fn read_replicas_takes_the_newest_good_copy_of_every_block() {
     assert!(image.is_none() && error.contains("5 blocks"), "{error}");
 }
 
+/// Copies of two nodes' files stand for disks that have dropped the last flush.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_replicas_prefers_a_later_write_to_the_majority() {
+    for has_snapshot in [false, true] {
+        let mut volume = Filled::new(TestCluster::three_nodes(&[])).await;
+        if has_snapshot {
+            volume
+                .cluster
+                .ok(&["create-snapshot", VOLUME, "--name", "before"]);
+        }
+        volume.write(8192, 4096, 3).await;
+        let mut paths = vec![volume.cluster.home("node-3").join("pools")];
+        for node in ["node-1", "node-2"] {
+            let copy = volume.cluster.dir().join(format!("copy-of-{node}"));
+            std::fs::create_dir(&copy).unwrap();
+            for file in [volume.files(node, "replica"), volume.files(node, "area")].concat() {
+                std::fs::copy(&file, copy.join(file.file_name().unwrap())).unwrap();
+            }
+            paths.insert(0, copy);
+        }
+        volume.write(8192, 4096, 4).await;
+        for name in ["node-3", "gateway-1"] {
+            volume.cluster.kill(name);
+        }
+        let (image, said) = volume.read_paths(paths, &[]);
+        assert!(image == Some(volume.expected), "{has_snapshot}: {said}");
+    }
+}
+
 impl Filled {
     async fn check(&self) {
         let session = self.connect().await;

@@ -1,8 +1,7 @@
 //! Assembles a mirror's contents from closed replicas. Each block comes from the first of these
 //! that exists:
 //!
-//! 1. an in-sync replica whose block matches its checksum, preferring the checksum that most of
-//!    them have;
+//! 1. an in-sync replica whose block matches its checksum, preferring the newest as [`rank`] does;
 //! 2. a stale replica whose block matches an in-sync replica's checksum;
 //! 3. an in-sync replica whose mismatch a crash can explain, preferring the contents that most of
 //!    them have (R7).
@@ -24,7 +23,7 @@ use node_store::store::offline::{Label, OfflineReplica};
 use proto_base::catalogue::{Catalogue, Layer};
 use proto_base::id::Generation;
 use proto_base::limits::{BLOCK_SIZE, REGION_BLOCKS};
-use proto_frame::frame::block_sum;
+use proto_frame::frame::{BlockStamp, block_sum};
 
 use super::survey::{Labelled, Standing};
 
@@ -59,6 +58,8 @@ pub struct Sources<'a> {
     others: Vec<&'a OfflineReplica>,
     /// The generations of the layer that is read and of its ancestors, newest first.
     lineage: Vec<(Generation, Generation)>,
+    /// The layer takes the writes. The stamps say nothing about a frozen one.
+    is_live: bool,
 }
 
 impl<'a> Sources<'a> {
@@ -90,6 +91,7 @@ impl<'a> Sources<'a> {
             current,
             others,
             lineage: lineage(&newest, newest.head()),
+            is_live: true,
         })
     }
 
@@ -150,6 +152,7 @@ impl<'a> Sources<'a> {
             current,
             others: Vec::new(),
             lineage,
+            is_live: false,
         })
     }
 
@@ -174,7 +177,7 @@ impl<'a> Sources<'a> {
                     .map(|view| RegionCopy::new(view, region.clone()))
                     .collect();
                 for block in region.clone() {
-                    match choose(block, &current, &others) {
+                    match choose(block, &current, &others, self.is_live) {
                         Choice::Absent => {}
                         Choice::Zero => found(block, None),
                         Choice::Block(contents) => found(block, Some(contents)),
@@ -278,6 +281,10 @@ impl<'a> View<'a> {
             .unwrap_or(&Located::Home)
     }
 
+    fn stamp(&self, block: u64) -> Option<BlockStamp> {
+        self.replica.stamp_of(block, self.map.as_deref())
+    }
+
     fn entry(&self, block: u64) -> Entry {
         match self.place(block) {
             Located::Home => Entry::of(self.map.as_deref(), block),
@@ -351,12 +358,45 @@ enum Choice<'a> {
     Block(Block<'a>),
 }
 
-fn choose<'a>(block: u64, current: &'a [RegionCopy], others: &'a [RegionCopy]) -> Choice<'a> {
-    let entries: Vec<_> = current.iter().map(|copy| copy.view.entry(block)).collect();
-    let mut ranked = entries.clone();
-    ranked.sort_by_key(|entry| Reverse(entries.iter().filter(|other| *other == entry).count()));
-    ranked.dedup();
-    for entry in ranked {
+/// Orders the replicas' entries of one block, best first, as a take-over does (R7). An entry loses
+/// against the exact stamp of a later write, and a hole loses against data unless it is later. Then
+/// the majority decides, and then the later stamp. Stamps count only if all replicas have them.
+fn rank(mut copies: Vec<(Entry, Option<BlockStamp>)>) -> Vec<Entry> {
+    copies.retain(|(entry, _)| !matches!(entry, Entry::Unverified | Entry::Bad));
+    let has_stamps = copies.iter().all(|(_, stamp)| stamp.is_some());
+    let with_stamp = |(entry, stamp): (Entry, Option<BlockStamp>)| {
+        (entry, stamp.filter(|_| has_stamps).unwrap_or_default())
+    };
+    let copies: Vec<_> = copies.into_iter().map(with_stamp).collect();
+    let has_data = |entry| matches!(entry, Entry::Checksum(_));
+    let mut ranked = copies.clone();
+    ranked.sort_by_key(|&(entry, own)| {
+        let rivals = || copies.iter().filter(move |rival| rival.0 != entry);
+        let is_outdated = rivals().any(|(_, its)| its.is_exact && its.stamp > own.stamp);
+        let is_unproven_hole = has_stamps
+            && !has_data(entry)
+            && rivals().any(|(rival, its)| has_data(*rival) && its.stamp >= own.stamp);
+        (
+            is_outdated,
+            is_unproven_hole,
+            rivals().count(),
+            Reverse(own.stamp),
+        )
+    });
+    ranked.into_iter().map(|(entry, _)| entry).collect()
+}
+
+fn choose<'a>(
+    block: u64,
+    current: &'a [RegionCopy],
+    others: &'a [RegionCopy],
+    is_live: bool,
+) -> Choice<'a> {
+    let entry_and_stamp = |copy: &RegionCopy| {
+        let stamp = copy.view.stamp(block).filter(|_| is_live);
+        (copy.view.entry(block), stamp)
+    };
+    for entry in rank(current.iter().map(entry_and_stamp).collect()) {
         let sum = match entry {
             Entry::Absent => return Choice::Absent,
             Entry::Zero => return Choice::Zero,
@@ -386,8 +426,40 @@ fn choose<'a>(block: u64, current: &'a [RegionCopy], others: &'a [RegionCopy]) -
 mod tests {
     use proto_base::catalogue::Snapshot;
     use proto_base::id::Epoch;
+    use proto_frame::frame::Stamp;
 
     use super::*;
+
+    const OLD: Entry = Entry::Checksum(1);
+    const NEW: Entry = Entry::Checksum(2);
+
+    fn stamped(entry: Entry, number: u64, is_exact: bool) -> (Entry, Option<BlockStamp>) {
+        let epoch = Epoch(1);
+        let stamp = Stamp { epoch, number };
+        (entry, Some(BlockStamp { stamp, is_exact }))
+    }
+
+    #[test]
+    fn only_an_exact_stamp_outweighs_the_majority_and_a_bound_breaks_a_tie() {
+        let old = stamped(OLD, 5, true);
+        assert_eq!(rank(vec![old, old, stamped(NEW, 6, true)])[0], NEW);
+        assert_eq!(rank(vec![stamped(NEW, 6, false), old, old])[0], OLD);
+        assert_eq!(rank(vec![old, stamped(NEW, 6, false)])[0], NEW);
+    }
+
+    #[test]
+    fn a_replica_without_stamps_does_not_look_older() {
+        let copies = vec![stamped(OLD, 6, true), (NEW, None), (NEW, None)];
+        assert_eq!(rank(copies)[0], NEW);
+    }
+
+    #[test]
+    fn a_hole_wins_only_with_a_later_stamp() {
+        let hole = |number| stamped(Entry::Absent, number, false);
+        let data = stamped(OLD, 5, false);
+        assert_eq!(rank(vec![hole(0), hole(0), data])[0], OLD);
+        assert_eq!(rank(vec![data, hole(6)])[0], Entry::Absent);
+    }
 
     #[test]
     fn a_replica_with_an_older_catalogue_is_read_in_the_matching_layer() {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use proto_base::catalogue::Catalogue;
 use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
-use proto_frame::frame::block_sum;
+use proto_frame::frame::{BlockStamp, block_sum};
 use rustix::fs::{FlockOperation, OFlags};
 
 use self::layers::History;
@@ -285,6 +285,18 @@ impl OfflineReplica {
     /// Whether a crash can explain that a block does not match its checksum.
     pub fn may_be_torn(&self, block: u64) -> bool {
         self.home.may_be_torn(block)
+    }
+
+    /// The stamp of the last write to a block, in any layer (W13). `map` is the block's map page.
+    /// `None` if the replica's stamps do not count.
+    pub fn stamp_of(&self, block: u64, map: Option<&MapPage>) -> Option<BlockStamp> {
+        let in_area = match &self.history {
+            History::Open(offline, _) => offline.stamp_of(block),
+            History::None | History::Lost(_) => None,
+        };
+        let in_home = self.home.stamp_of(block, map);
+        let has_stamps = self.label.superblock.has_stamps;
+        has_stamps.then(|| in_home.max(in_area.unwrap_or_default()))
     }
 
     /// Whether it has lost both superblocks, so that it may be stale or incomplete. A stored superblock

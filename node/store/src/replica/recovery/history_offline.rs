@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use proto_base::catalogue::Catalogue;
 use proto_base::id::Generation;
+use proto_frame::frame::BlockStamp;
 
 use super::history::{self, IndexReader};
 use super::storage::run_offline;
@@ -100,6 +101,11 @@ impl Offline {
 
     pub fn watermark(&self) -> u64 {
         self.watermark
+    }
+
+    /// The stamp of a block's last write to the snapshot area (W13).
+    pub(crate) fn stamp_of(&self, block: u64) -> Option<BlockStamp> {
+        Some(self.area.as_ref()?.borrow().stamps.of(block))
     }
 
     /// Locates each block as the layer that holds generation `layer` sees it. With `own`, its

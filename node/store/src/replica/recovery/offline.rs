@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proto_base::limits::{BLOCK_SIZE, REGION_BLOCKS};
-use proto_frame::frame::KnownSum;
+use proto_frame::frame::{BlockStamp, KnownSum, Stamp};
 use uuid::Uuid;
 
 use super::home::{self, Purpose, StoredLog};
@@ -41,6 +41,8 @@ pub(crate) struct OfflineHome {
     logged: BTreeMap<u64, LoggedBlock>,
     /// The checksum journal, by block (W10).
     journaled: BTreeMap<u64, u32>,
+    /// The stamps of the blocks in the log and in the checksum journal (W13).
+    stamps: BTreeMap<u64, Stamp>,
     /// The overwrites that may be unfinished, by block.
     intents: BTreeMap<u64, Expected>,
     /// Only layout 7 has these two.
@@ -70,6 +72,7 @@ impl OfflineHome {
             dirty,
             logged: BTreeMap::new(),
             journaled: BTreeMap::new(),
+            stamps: BTreeMap::new(),
             intents: BTreeMap::new(),
             versions: None,
             torn: superblock.torn.clone(),
@@ -81,6 +84,7 @@ impl OfflineHome {
             StoredLog::Layout7(log) => {
                 home.logged = log.contents.blocks;
                 home.journaled = log.contents.checksums;
+                home.stamps = log.contents.stamps;
                 for intent in log.contents.intents {
                     let expected = home.intents.entry(intent.block).or_default();
                     expected.unanswered.push(intent.checksum);
@@ -102,6 +106,17 @@ impl OfflineHome {
     pub(crate) fn may_be_torn(&self, block: u64) -> bool {
         let is_listed = self.torn.as_ref().is_none_or(|torn| torn.contains(block));
         (is_listed || self.intents.contains_key(&block)) && self.is_dirty(block / REGION_BLOCKS)
+    }
+
+    /// The stamp of a block's last write (W13). `map` is its page from [`Self::map_page`].
+    pub(crate) fn stamp_of(&self, block: u64, map: Option<&MapPage>) -> BlockStamp {
+        let region = (block % MAP_BLOCKS / REGION_BLOCKS) as usize;
+        let in_map = map.map(|map| map.stamps[region].of(block));
+        let in_log = self.stamps.get(&block).map(|stamp| BlockStamp {
+            stamp: *stamp,
+            is_exact: self.logged.contains_key(&block),
+        });
+        in_map.max(in_log).unwrap_or_default()
     }
 
     /// Puts the logged blocks into `bytes`, which were read from the data extent at block `first`.
