@@ -2,7 +2,7 @@
 # The long tests of tests/run, and the record of their results.
 
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
-LONG_TESTS=(release bootstrap deployment upgrade arm64 rolling-upgrade released-examples api aws lvm disks healing snapshots multipath
+LONG_TESTS=(release bootstrap deployment upgrade arm64 rolling-upgrade released-examples api aws locality lvm disks healing snapshots multipath
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
     blackbox shares kubernetes-members network chaos soak simulation backup-seeds browse model hostile shipped-binary)
 # The releases from which a rolling upgrade must work.
@@ -169,6 +169,7 @@ long_test() {
         power-cuts-lvm) can_boot_debian "$1" && step "$1" with_program tests/vm/power-cuts --cuts 10 --pools lvm ;;
         blackbox) can_run_blackbox "$1" && step "$1" blackbox ;;
         network) can "$1" root ip nft tc qemu-iscsi && step "$1" network ;;
+        locality) can "$1" root ip qemu-iscsi curl jq && step "$1" with_program tests/locality ;;
         chaos) can "$1" root ip nft && step "$1" with_program tests/chaos --minutes 20 --seed $RANDOM ;;
         soak) can "$1" qemu-iscsi jq && step "$1" with_program tests/soak ;;
         simulation)
