@@ -114,3 +114,10 @@ replicas_agree() {
     await healthy
     await compared_all_replicas "${1-tank}"
 }
+
+# run_gateway ADDRESS MEMBERS_HOST: its name is not the host's, so it must be found by its address.
+run_gateway() {
+    printf '%s\n' "name = '$HOSTNAME-gw'" "members = ['$2:7410', '$2:7420', '$2:7430']" "listen = '$1:7410'" "portal = '$1:3260'" \
+        'insecure = true' >gateway.toml
+    systemd-run --unit md99-test-gateway --setenv MD99_NO_BUSY_POLL=true /usr/local/bin/cluster gateway --config /root/gateway.toml
+}

@@ -367,6 +367,8 @@ check_reserved() {
     write_through "$(own_controller)"
 }
 
+clear_reservations() { nvme resv-release "$(<device)" --crkey=$KEY --rrela=1; }
+
 preempted_writes_are_refused() {
     local own rival nqn=nqn.2026-01.com.example:rival
     own=$(own_controller)

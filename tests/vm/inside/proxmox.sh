@@ -19,15 +19,22 @@ set_up() {
     add_storage "$@"
 }
 
-# run_gateway ADDRESS MEMBERS_HOST: its name is not the host's, so the plugin must find it by the address.
-run_gateway() {
-    printf '%s\n' "name = '$HOSTNAME-gw'" "members = ['$2:7410', '$2:7420', '$2:7430']" "listen = '$1:7410'" "portal = '$1:3260'" \
-        'insecure = true' >gateway.toml
-    systemd-run --unit md99-test-gateway --setenv MD99_NO_BUSY_POLL=true /usr/local/bin/cluster gateway --config /root/gateway.toml
-}
-
 # receive_migration DISK SOURCE: what `qm start --migratedfrom SOURCE` asks of the storage.
 receive_migration() { PVE_MIGRATED_FROM=$2 plugin activate_volume "$1"; }
+
+# recover_guest ID DISK FENCED_HOST: what the HA manager does before it starts the guest here.
+recover_guest() {
+    mkdir -p /etc/pve/nodes/{"$HOSTNAME","$3"}/{qemu-server,lxc}
+    echo "scsi0: tank:$2" >"/etc/pve/nodes/$HOSTNAME/qemu-server/$1.conf"
+}
+
+connects_to_own_gateway() {
+    local device
+    device=$(cluster connect-volume "$1")
+    equal 'the owner' "$(cluster show-volume "$1" --json | jq -r .export)" "$HOSTNAME-gw"
+    dd if=/dev/zero of="$device" bs=1M count=1 oflag=direct status=none
+    cluster disconnect-volume "$1"
+}
 
 write_disk() {
     plugin activate_volume "$1"
