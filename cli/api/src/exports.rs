@@ -64,7 +64,7 @@ pub struct Near {
     pub host: Vec<String>,
     /// Its IQN or NQN.
     pub initiator: String,
-    /// A running guest moves to this host from the volume's other host. Send the request before and after admitting this host.
+    /// A running guest moves to this host from the volume's other host. Both must be on the access list.
     pub migrating: Option<bool>,
     /// A volume that moves gets a partner gateway, if it has none.
     pub ha: Option<bool>,

@@ -84,7 +84,7 @@ subtest 'a start' => sub {
 subtest 'other activations' => sub {
     my $migration = activate(near => connection(@AFTER), migrated_from => 'b');
     ok $migration->{near}{migrating}, 'a live migration says so';
-    is_deeply $migration->{changes}, [qw(near access near)], 'it also asks before its admission';
+    is_deeply $migration->{changes}, [qw(access near)], 'its target is admitted before the move';
     is_deeply activate(is_attached => 1)->{changes}, [], 'an attached disk is not moved';
     is_deeply activate(read_only => 1)->{changes}, ['access'], 'a template is not moved';
 };
@@ -113,7 +113,7 @@ subtest 'hosts that have stayed admitted' => sub {
     is $changes->(), 'access near', 'a host stays whose guest shares the disk';
     place_guests('c/qemu-server/1.conf' => 'vm-1-disk-0');
     is $changes->(), 'access near', "a host that reads another host's disk revokes nothing";
-    is $changes->(admitted => [qw(b c)], migrated_from => 'c'), 'near access revoke-b near',
+    is $changes->(admitted => [qw(b c)], migrated_from => 'c'), 'access revoke-b near',
         'a migration revokes the crashed target of an earlier one, and keeps its source';
 };
 

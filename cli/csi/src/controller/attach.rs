@@ -161,29 +161,24 @@ impl Controller {
             exclusive: replays || !capability.is_multi_node(),
         };
         self.record_worker(&volume, &worker, &initiator).await?;
-        // A worker that was admitted before may still use the present portals. So may the unknown
-        // hosts of a volume without an access list.
-        let is_new = !volume.initiators.contains(&initiator)
-            && (volume.restricted || volume.gateway.is_none());
-        // KubeVirt migrates guests on such volumes.
-        let may_migrate = capability.is_multi_node() && capability.access == Access::Block;
-        let near = Near {
-            host: vec![worker.node.clone()],
-            initiator: initiator.clone(),
-            migrating: Some(may_migrate),
-            ha: Some(partner == Partner::Required),
-            unlocks: Some(key.is_some()),
-        };
-        // The owner can catch up with an earlier migration only while one worker is admitted.
-        if is_new && may_migrate && volume.initiators.len() == 1 {
-            self.bring_near(name, &near).await?;
-        }
         // Raft refuses an exclusive grant beside another entry, whatever the checks above have
         // seen.
         self.api
             .admit(name, &initiator, &terms(grant, protocol, chap))
             .await?;
+        // A worker that was admitted before may still use the present portals. So may the unknown
+        // hosts of a volume without an access list.
+        let is_new = !volume.initiators.contains(&initiator)
+            && (volume.restricted || volume.gateway.is_none());
         let volume = if is_new {
+            let near = Near {
+                host: vec![worker.node.clone()],
+                initiator: initiator.clone(),
+                // KubeVirt migrates guests on such volumes.
+                migrating: Some(capability.is_multi_node() && capability.access == Access::Block),
+                ha: Some(partner == Partner::Required),
+                unlocks: Some(key.is_some()),
+            };
             self.bring_near(name, &near).await?
         } else {
             volume

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use proto_base::address;
-use proto_cluster::cluster::{ClusterView, FLOATING_TAG, PortalRole, Protocol, VolumePortal};
+use proto_cluster::cluster::{
+    ClusterView, FLOATING_TAG, PortalRole, Protocol, VolumeInfo, VolumePortal,
+};
 
 /// One gateway's knowledge of a target's portals.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +53,7 @@ impl Route {
                                 .filter(|ip| Some(*ip) != own_ip),
                         }
                     }
-                    None => Self::Elsewhere(target_address(portals.first()?)),
+                    None => Self::Elsewhere(target_address(successor(volume, &portals, gateway)?)),
                 };
                 Some((view.iqn(&volume.name), route))
             });
@@ -91,6 +93,21 @@ impl Route {
             .and_then(|portal| portal.parse().ok());
         (portal != Some(local)).then_some(address)
     }
+}
+
+/// The portal for the hosts of a gateway that does not serve the volume. It is the owner's, except
+/// that a partner which a live migration has replaced names its replacement. The migration's source
+/// thereby keeps a path to each gateway.
+fn successor<'a>(
+    volume: &VolumeInfo,
+    portals: &'a [VolumePortal],
+    gateway: &str,
+) -> Option<&'a VolumePortal> {
+    let migration = volume.options.locality.migration.as_ref();
+    migration
+        .filter(|it| it.former_partner == gateway)
+        .and_then(|it| portals.iter().find(|portal| portal.gateway == it.partner))
+        .or(portals.first())
 }
 
 #[cfg(test)]

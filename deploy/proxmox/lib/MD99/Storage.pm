@@ -231,8 +231,6 @@ sub activate ($self, $disk, $snapshot, $is_migrating) {
     );
     my $admit = sub (@secrets) {
         my $entries = $self->{api}->request(GET => url($volume, 'access'))->{initiators};
-        # The owner can catch up with an earlier migration only before this host is admitted. The partner changes only afterwards.
-        $self->_export_near($volume, $is_migrating) if $is_migrating && !$volume->{read_only};
         my $terms = $self->_admit($volume, $entries, @secrets);
         # No guest runs from a template or a view.
         return $terms if $volume->{read_only};

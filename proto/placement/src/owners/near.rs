@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
-use super::{is_fit, is_owner_local, is_settled, local_partner, partner_to_promote};
+use super::{is_fit, partner_to_promote};
 use crate::hosts::gateway_host;
 use crate::pairs::{can_take_hosts, choose_partner};
 use crate::stops::{Logins, gateway_zones, is_gateway_up};
@@ -120,10 +120,7 @@ pub fn near_move(
     if !request.is_migrating || sessions.any(|it| it.initiator == request.initiator) {
         return None;
     }
-    if volume.access.entry(&request.initiator).is_none() {
-        return facts.before_admission();
-    }
-    facts.for_migration()
+    facts.for_migration(logins)
 }
 
 /// The former partner, if it should return because the target of a migration leaves. The source
@@ -207,39 +204,29 @@ impl<'a> NearFacts<'a> {
             .min_by_key(|it| self.share_zone(self.local, it))
     }
 
-    /// The guest migrates again before the owner has followed it. The swap that the leader waits
-    /// with is made now, while only the source is admitted, so that the partner can then change.
-    fn before_admission(&self) -> Option<NearMove> {
-        let Self { status, volume, .. } = *self;
-        if volume.is_served_by(self.local) || self.lacks_key() || !is_settled(status, volume) {
-            return None;
-        }
-        Some(NearMove {
-            owner: local_partner(status, self.verdicts, volume)?.to_owned(),
-            partner: volume.export.clone(),
-            migration: None,
-        })
-    }
-
-    /// The source loses its path to the former partner, so it must run the owner itself.
-    fn for_migration(&self) -> Option<NearMove> {
+    /// The source loses its session at the former partner, so it must not depend on that path.
+    fn for_migration(&self, logins: &Logins) -> Option<NearMove> {
         let Self { status, volume, .. } = *self;
         let view = &status.view;
         let owner = volume.export.as_deref()?;
         let former = volume.partner()?;
         let access = &volume.access;
-        let has_both_hosts = access.entries.len() == 2 && access.entry(ANY_INITIATOR).is_none();
+        let has_both_hosts = access.entries.len() == 2
+            && access.entry(ANY_INITIATOR).is_none()
+            && access.entry(&self.request.initiator).is_some();
+        let has_session = |gateway| !logins.at(volume.id, gateway).is_empty();
+        let needs_partner =
+            !is_gateway_up(status, owner) || has_session(former) && !has_session(owner);
         let joins_zones = self.share_zone(owner, self.local) && !self.share_zone(owner, former);
         let is_possible = view.feature_level >= FeatureLevel::LOCAL_OWNERS
             && has_both_hosts
-            && is_owner_local(status, volume) == Some(true)
             && can_take_hosts(
                 status,
                 volume,
                 view.gateway(former)?,
                 view.gateway(self.local)?,
             );
-        if !is_possible || joins_zones || self.lacks_key() {
+        if !is_possible || needs_partner || joins_zones || self.lacks_key() {
             return None;
         }
         Some(NearMove {

@@ -175,7 +175,7 @@ fn an_encrypted_volume_moves_only_to_its_key() {
 }
 
 #[test]
-fn a_migration_changes_only_the_partner_of_an_owner_on_the_source() {
+fn a_migration_changes_only_the_partner() {
     let to = |host: &str| NearRequest {
         initiator: OTHER.into(),
         is_migrating: true,
@@ -195,28 +195,30 @@ fn a_migration_changes_only_the_partner_of_an_owner_on_the_source() {
     set_zones(&mut status, ["east", "west", "east", "west"]);
     assert_eq!(moved(&status, &logins, &to("node-3")), None);
     assert_eq!(moved(&status, &logins, &to("node-4")).unwrap(), "1 4");
-    let logins = log_in(&mut status, 2, &[1, 2]);
-    assert_eq!(moved(&status, &logins, &to("node-4")), None);
 }
 
 #[test]
-fn a_second_migration_first_brings_the_owner_to_its_source() {
-    let to = |host: &str| NearRequest {
+fn a_migration_changes_the_partner_unless_the_source_depends_on_it() {
+    let request = NearRequest {
         initiator: OTHER.into(),
         is_migrating: true,
-        ..request(host)
+        ..request("node-3")
     };
-    let mut status = cluster(3);
-    let logins = log_in(&mut status, 2, &[1, 2]);
-    assert_eq!(moved(&status, &logins, &to("node-3")).unwrap(), "2 1");
-    assert_eq!(moved(&status, &logins, &to("node-1")), None, "it returns");
-    let clone = NearRequest {
-        is_migrating: false,
-        ..to("node-3")
-    };
-    assert_eq!(moved(&status, &logins, &clone), None);
+    let mut status = cluster(4);
+    assert_eq!(moved(&status, &Logins::default(), &request), None);
     admit(&mut status, OTHER);
-    assert_eq!(moved(&status, &logins, &to("node-3")), None);
+    for source in [1, 2, 4] {
+        let logins = log_in(&mut status, source, &[1, 2]);
+        assert_eq!(moved(&status, &logins, &request).unwrap(), "1 3");
+    }
+    let logins = log_in(&mut status, 2, &[2]);
+    assert_eq!(moved(&status, &logins, &request), None);
+
+    let logins = log_in(&mut status, 2, &[1]);
+    status.gateways[1].heard_unix_ms = None;
+    assert_eq!(moved(&status, &logins, &request).unwrap(), "1 3");
+    status.gateways[0].heard_unix_ms = None;
+    assert_eq!(moved(&status, &Logins::default(), &request), None);
 }
 
 /// The partner that returns if a migration from host 1 to host 3 is cancelled after `change`.

@@ -52,6 +52,7 @@ impl Guest {
         let portal = format!("{address}:3260").parse().unwrap();
         let options = Options {
             initiator: initiator(self.server),
+            max_redirects: 1,
             ..Options::new(client::iscsi::iqn(volume))
         };
         self.run(async move { wait_login(portal, &options).await })
@@ -113,9 +114,6 @@ impl Site {
             "curl -sS --fail-with-body -X PUT -H \"Authorization: Bearer $(cat /run/token)\" \
                  --json '{body}' http://127.0.0.1:8099/api/v1/volumes/guest/near"
         );
-        if is_migrating {
-            self.ok("server1", &near);
-        }
         let admit = format!("cluster allow-initiator guest {initiator}; {near}");
         self.ok("server1", &admit);
     }
@@ -196,11 +194,37 @@ fn a_second_migration_need_not_wait_for_the_swap_of_the_first() {
     site.wait_redundant("server1");
     let [first, third] = [1, 3].map(|server| Guest::on(&site, server));
     let paths = start_and_migrate(&site, &first, &third);
-    site.wait_locality("guest", false);
     site.activate(2, true);
-    assert_eq!(site.pair("guest"), "32");
-    let read = third.runtime.block_on(paths[1].read(0, 8));
-    assert_eq!(read.expect("the source has the owner"), block(3));
+    assert_eq!(site.pair("guest"), "12");
+    let read = third.runtime.block_on(paths[0].read(0, 8));
+    assert_eq!(read.expect("the source keeps its owner"), block(3));
+}
+
+#[test]
+fn a_guest_that_leaves_a_host_in_maintenance_keeps_a_path_to_each_gateway() {
+    let Some(site) = have("curl").then(|| Site::boot(3)).flatten() else {
+        return;
+    };
+    site.found(&["server2", "server3"], "");
+    site.wait_redundant("server1");
+    let source = Guest::on(&site, 1);
+    let _local = start_guest(&site, &source);
+    site.wait(
+        "server1",
+        "cluster maintenance server1 on | grep 'stopped safely'",
+    );
+    assert_eq!(site.pair("guest"), "21");
+    let _at_owner = source.log_in("guest", "10.0.0.2");
+    site.activate(3, true);
+    assert_eq!(site.pair("guest"), "23");
+
+    // The source knows only the portals of the former gateways.
+    let redirected = source.log_in("guest", "10.0.0.1");
+    site.kill("server2", GATEWAY);
+    let written = source
+        .runtime
+        .block_on(redirected.write(0, block(1), false));
+    written.expect("the second path leads to the new partner");
 }
 
 #[test]
