@@ -1,6 +1,8 @@
 //! Tells nfsd the groups of each user, because a call carries only 16. rpc.mountd does that for an
 //! ordinary server with `--manage-gids`.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::{Attempt, sys};
 
 /// How long nfsd keeps a user's groups. It asks again after half that time.
 const LIFETIME_S: u64 = 600;
-/// The same for a user whom the host does not know, or whose directory does not answer.
+/// The same for a user whose groups are not known.
 const UNKNOWN_LIFETIME_S: u64 = 30;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Further lookups wait.
@@ -26,6 +28,33 @@ const MAX_LOOKUPS: usize = 8;
 const MAX_GROUPS: usize = 2048;
 /// Root and `nobody`, who renew leases and probe the server. Those calls must not wait (F6).
 const FIXED_USERS: [u32; 2] = [0, 65_534];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Answer {
+    /// Seconds since the Unix epoch.
+    expiry_s: u64,
+    groups: Vec<u32>,
+}
+
+/// The results of the lookups that have succeeded, by user.
+#[derive(Default)]
+struct Answers(BTreeMap<u32, Answer>);
+
+impl Answers {
+    /// `groups` is empty after a failed lookup. A directory service that is down looks the same as a
+    /// deleted user, so the last result stands until it expires.
+    fn on_lookup(&mut self, now_s: u64, user: u32, groups: Vec<u32>) -> Answer {
+        self.0.retain(|_, answer| now_s < answer.expiry_s);
+        if !groups.is_empty() {
+            let expiry_s = now_s + LIFETIME_S;
+            self.0.insert(user, Answer { expiry_s, groups });
+        }
+        self.0.get(&user).cloned().unwrap_or(Answer {
+            expiry_s: now_s + UNKNOWN_LIFETIME_S,
+            groups: Vec::new(),
+        })
+    }
+}
 
 /// nfsd asks for groups only while this is open.
 pub struct Groups {
@@ -58,20 +87,14 @@ impl Groups {
         let users = stream::try_unfold(&channel, |channel| async move {
             io::Result::Ok(Some((next_user(channel).await?, channel)))
         });
+        let answers = &RefCell::new(Answers::default());
         users
             .try_for_each_concurrent(MAX_LOOKUPS, |user| async move {
                 let groups = host.spawn(look_up(self.id.clone(), user)).await?;
-                let lifetime_s = if groups.is_empty() {
-                    UNKNOWN_LIFETIME_S
-                } else {
-                    LIFETIME_S
-                };
                 let now = SystemTime::now().duration_since(UNIX_EPOCH);
-                self.tell(
-                    user,
-                    now.unwrap_or_default().as_secs() + lifetime_s,
-                    &groups,
-                )
+                let now_s = now.unwrap_or_default().as_secs();
+                let answer = answers.borrow_mut().on_lookup(now_s, user, groups);
+                self.tell(user, answer.expiry_s, &answer.groups)
             })
             .await
     }
@@ -113,5 +136,29 @@ async fn look_up(id: Arc<Tool>, user: u32) -> Vec<u32> {
             tracing::warn!(user, "cannot look up a user's groups: {failure}");
             Vec::new()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_lookup_takes_no_groups_away_until_they_expire() {
+        let mut answers = Answers::default();
+        let first = answers.on_lookup(0, 7, vec![7, 8]);
+        assert_eq!(answers.on_lookup(LIFETIME_S - 1, 7, Vec::new()), first);
+        assert!(answers.on_lookup(1, 9, Vec::new()).groups.is_empty());
+        let late = answers.on_lookup(LIFETIME_S, 7, Vec::new());
+        assert!(late.groups.is_empty());
+        assert_eq!(late.expiry_s, LIFETIME_S + UNKNOWN_LIFETIME_S);
+    }
+
+    #[test]
+    fn successful_lookup_replaces_the_groups() {
+        let mut answers = Answers::default();
+        answers.on_lookup(0, 7, vec![7, 8]);
+        assert_eq!(answers.on_lookup(1, 7, vec![7]).groups, [7]);
+        assert_eq!(answers.on_lookup(2, 7, Vec::new()).groups, [7]);
     }
 }
