@@ -192,4 +192,11 @@ impl Message {
         let count = reader.word()?;
         Some((status, Body { tag, count, reader }))
     }
+
+    /// Whether a reply's last result is this error of this operation. A COMPOUND ends at its first
+    /// error.
+    pub(crate) fn ends_with_error(&self, operation: u32, error: u32) -> bool {
+        self.0
+            .ends_with(&Writer::default().words(&[operation, error]).0)
+    }
 }

@@ -22,6 +22,7 @@ use super::{HUNG_MS, Relay, is_suspect, own_calls};
 use crate::blocking;
 use crate::nfs::call::{Call, SessionId};
 use crate::nfs::rpc::Message;
+use crate::nfs::{op, status};
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// A connection's calls that may be unfinished at a time. Its further calls wait.
@@ -338,7 +339,11 @@ impl Connection {
             .and_then(|xid| self.pending.borrow_mut().as_mut()?.remove(&xid));
         let needs_commit = call.as_ref().is_some_and(|call| call.needs_commit);
         let (_place, waiter) = call.map(|call| (call.place, call.waiter)).unzip();
-        if let Some(status) = status.filter(|status| needs_commit || is_suspect(*status)) {
+        if status == Some(status::IO) && message.ends_with_error(op::COPY, status::IO) {
+            // nfsd also reports a range that overflows in this way. A synchronous COPY flushes
+            // nothing, so no write can have been lost (F10).
+            self.with_renewals(self.relay.commit()).await?;
+        } else if let Some(status) = status.filter(|status| needs_commit || is_suspect(*status)) {
             self.with_renewals(self.relay.check_error(status)).await?;
         }
         if let Some(waiter) = waiter.flatten() {

@@ -241,6 +241,11 @@ impl Relay {
                 .store(now_ms() + IO_ERROR_MEMORY_MS, Ordering::Relaxed);
             return Err(self.fail("its volume has reported an I/O error"));
         }
+        self.commit().await
+    }
+
+    /// Commits every earlier change, and stops the relay if that fails.
+    async fn commit(&self) -> io::Result<()> {
         let ledger = self.ledger.clone();
         if let Err(error) = blocking(move || ledger.store.prove_writable()).await {
             return Err(self.fail(format!("its file system has stopped: {error}")));

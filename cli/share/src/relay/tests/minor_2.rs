@@ -95,6 +95,32 @@ fn copy_reaches_nfsd_as_a_synchronous_one() {
 }
 
 #[test]
+fn io_error_of_a_copy_restarts_the_server_only_if_the_volume_is_lost() {
+    let failed_copy = |id: u32| {
+        let mut results = Writer::default();
+        results.words(&[op::COPY, status::IO]);
+        Message::new_reply(id, status::IO, &[], 1, &results)
+    };
+    run(async {
+        let memory = Memory::default();
+        let rig = Rig::start(&memory).await;
+        let mut ends = rig.connect().await;
+        ends.call(&lookup(1)).await.unwrap();
+        ends.nfsd.write_all(failed_copy(1).bytes()).await.unwrap();
+        assert_eq!(
+            Message::read(&mut ends.client).await.unwrap(),
+            failed_copy(1)
+        );
+
+        memory.history().is_lost = true;
+        ends.call(&lookup(2)).await.unwrap();
+        ends.nfsd.write_all(failed_copy(2).bytes()).await.unwrap();
+        assert!(Message::read(&mut ends.client).await.is_err());
+        rig.fails_with("has stopped").await;
+    });
+}
+
+#[test]
 fn ledger_block_of_version_2_is_written_and_read() {
     let mut block = b"\xc5\xdf\x8d\x4d\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0\x01\
         session-of-tests\0\0\0\x07\0\0\0\x02\0\0\0\x4b\
