@@ -31,7 +31,7 @@ has_attributes() {
 
 has_no_server() { ! pgrep -x 'nfsd|nfsdcld|md99-nfs-relay' && ! compgen -G '/sys/class/nvme/*'; }
 
-replayed_changes() { journalctl -u md99-shares | grep -c 'the previous server had made'; }
+replayed_changes() { journalctl -u md99-shares | grep -c 'the previous server had made' || true; }
 
 refused_clients() { journalctl -u md99-shares | grep -c 'NFS client refused' || true; }
 
@@ -53,6 +53,12 @@ add_user_of_many_groups() {
     local group
     echo 'many:x:2000:2000::/:/bin/false' >>/etc/passwd
     for group in {2001..2020}; do echo "group$group:x:$group:many"; done >>/etc/group
+}
+
+# nfsd then asks for the user's groups again.
+hide_user_of_many_groups() {
+    sed -i '/^many:/d' /etc/passwd
+    nsenter --target "$(pgrep -nx nfsdcld)" --net sh -c 'date +%s >/proc/net/rpc/auth.unix.gid/flush'
 }
 
 # stall SECONDS: no write to the share ends for that long. nfsd must still count the lease of client-1 as renewed.
