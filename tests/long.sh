@@ -4,7 +4,8 @@
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
 LONG_TESTS=(release bootstrap deployment upgrade arm64 rolling-upgrade released-examples api aws locality lvm disks healing snapshots multipath
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
-    blackbox shares kubernetes-members network chaos soak simulation backup-seeds browse model hostile shipped-binary)
+    blackbox shares kubernetes-members kubernetes-upgrade network chaos soak simulation backup-seeds browse model hostile
+    shipped-binary)
 # The releases from which a rolling upgrade must work.
 OLD_RELEASES=(a64ec05 455397e 7c33771 a50358f 1433424)
 # One line for each run of a test: its name, result, commit and seconds, separated by tabs.
@@ -157,6 +158,12 @@ long_test() {
             provide_helm
             can_boot_debian "$1" sidecars history kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat \
                 faketime && step "$1" with_program tests/vm/kubernetes
+            ;;
+        kubernetes-upgrade)
+            provide socat:socat containerd:containerd runc:runc etcd:etcd-server zstd:zstd
+            provide_helm
+            can_boot_debian "$1" sidecars history loop cgroup-v1 kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat &&
+                step "$1" with_program tests/vm/kubernetes-upgrade
             ;;
         kubernetes-members)
             provide containerd:containerd runc:runc etcd:etcd-server busybox:busybox-static

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # run sets here, top, dir and cgroup.
+# shellcheck shell=bash disable=SC2154 # The test sets repo, top, dir and cgroup.
 # Kubernetes nodes made of namespaces. Node nN has the host number N on two networks, and an ext4 root disk in memory.
 #
 # $dir/nodes/NAME has the node's `root`, its `log` directory, its host `number`, and its `pid` while it is powered on.
@@ -71,8 +71,8 @@ create_node() {
     ip link add "$1-1" master br1 up type veth peer eth1 netns "$1"
 }
 
-# power_on NODE [KUBELET_OPTION...]
-power_on() {
+# start_node NODE [KUBELET_OPTION...]
+start_node() {
     local home=$dir/nodes/$1 number
     number=$(<"$home/number")
     ip -n "$1" -batch - <<EOF
@@ -85,15 +85,15 @@ EOF
     (
         join_cgroups "$1"
         exec env -i PATH="$PATH" GOGC=300 GOMAXPROCS=1 setsid nsenter "--net=/run/netns/$1" \
-            unshare --cgroup --mount --pid --uts --ipc --fork "$here/boot" "$1" "$home/root" "$SUBNET.$number" \
-            --cluster-dns "$CLUSTER_DNS" --cluster-domain cluster.local "${@:2}"
+            unshare --cgroup --mount --pid --uts --ipc --fork "$repo/tests/kubernetes/boot" "$1" "$home/root" \
+            "$SUBNET.$number" --cluster-dns "$CLUSTER_DNS" --cluster-domain cluster.local "${@:2}"
     ) >>"$home/log/boot.log" 2>&1 </dev/null &
     echo $! >"$home/pid"
     disown $!
 }
 
-# power_off NODE: the node falls silent. Its page cache survives, unlike that of a real server.
-power_off() {
+# kill_node NODE: the node falls silent. Its page cache survives, unlike that of a real server.
+kill_node() {
     local pid
     pid=$(<"$dir/nodes/$1/pid")
     rm "$dir/nodes/$1/pid"
@@ -105,7 +105,7 @@ power_off() {
 # add_node NODE [KUBELET_OPTION...]
 add_node() {
     create_node "$1"
-    power_on "$@"
+    start_node "$@"
 }
 
 add_nodes() {
@@ -115,7 +115,7 @@ add_nodes() {
 }
 
 delete_node() {
-    power_off "$1"
+    kill_node "$1"
     kubectl delete node "$1"
 }
 

@@ -23,8 +23,8 @@ drain_two_in_turn() {
     drain "$1"
     drain "$2" $ATTEMPT_S || true
     keeps_writing
-    power_off "$1"
-    power_on "$1"
+    kill_node "$1"
+    start_node "$1"
     kubectl uncordon "$1"
     drain "$2"
     keeps_writing

@@ -19,8 +19,8 @@ SCENARIOS=(
     random_with_apply
 )
 STATE=var/lib/md99/kubernetes
-# The first release whose chart has the manager.
-LAST_RELEASE=1433424
+# 0.5.0, whose chart has no manager, so an upgrade must adopt its pods.
+OLD_RELEASE=a50358f
 
 random_with_helm() {
     three_members
@@ -34,12 +34,17 @@ random_with_apply() {
     random_steps
 }
 
-old_release_runs() {
-    chart=$(unpack_old_chart) three_members
+# release_runs COMMIT: a new cluster with that release's chart and program, under the observer.
+release_runs() {
+    add_nodes n1 n2 n3
+    expect_tag "$(tag_of "$1")"
+    chart=$(chart_of "$1") deploy --set "image.tag=$(tag_of "$1")"
+    settles
+    observe 2 3
 }
 
 old_release_is_upgraded_and_rolled_back() {
-    old_release_runs
+    release_runs $OLD_RELEASE
     kubectl cordon n2
     one_at_a_time deploy_release
     uncordon_all
@@ -54,22 +59,22 @@ old_release_is_upgraded_and_rolled_back() {
 
 old_release_is_upgraded_by_apply() {
     method=apply
-    old_release_runs
+    release_runs $OLD_RELEASE
     one_at_a_time deploy_release
     rollout_ends
     drain_all_at_once n1 n2 n3
 }
 
-# The members run the program under test throughout, so this covers the chart and its values.
 last_release_is_upgraded_and_rolled_back() {
-    local values_of_release
-    chart=$(OLD_RELEASE=$LAST_RELEASE unpack_old_chart) three_members
-    values_of_release=$dir/deploy/helm/md99/values.yaml
+    release_runs "$LAST_RELEASE"
     rollout_ends
-    one_at_a_time upgrade_to_its_end --values "$values_of_release"
+    one_at_a_time upgrade_to_its_end --values "$(chart_of "$LAST_RELEASE")/values.yaml"
     kubectl get validatingadmissionpolicy md99-md99-storage
     one_at_a_time roll_back
     rollout_ends
+    # The next scenarios in this cluster need the program under test.
+    one_at_a_time upgrade_to_its_end
+    cluster finish-upgrade
 }
 
 # The cluster's DNS is absent until the members have restarted with it.
@@ -226,10 +231,10 @@ outage() {
 reboot_all() {
     local all node
     all=$(nodes)
-    for node in $all; do power_off "$node"; done
+    for node in $all; do kill_node "$node"; done
     for node in $all; do
         echo $((${node#n} + $1)) >"$dir/nodes/$node/number"
-        power_on "$node"
+        start_node "$node"
     done
 }
 
@@ -280,7 +285,7 @@ holders() { "$here/observer" holders "$dir" "$1"; }
 observer_notices_forced_stops() {
     local node
     three_members
-    for node in $(holders copies-2); do power_off "$node"; done
+    for node in $(holders copies-2); do kill_node "$node"; done
     await grep 'quorum' "$dir/violations"
     await grep 'copy of copies-2' "$dir/violations"
     ! grep 'copy of copies-3' "$dir/violations" || die 'the third copy was overlooked'
@@ -334,7 +339,7 @@ state_of_another_cluster_is_left_alone() {
     deploy_release
     settles
     observe 2 3
-    power_on n1
+    start_node n1
     await has_warning n1 Md99StorageWaiting 'member of cluster.*empty storage.stateDir'
     drain n2
     ! drain n3 "$ATTEMPT_S" || die 'a second member was evicted'

@@ -1,6 +1,6 @@
-# shellcheck shell=bash disable=SC2154 # lib.sh sets dir, binary, repo and guest_number, and the test old_binary.
-# A Kubernetes for tests/vm/kubernetes: the control plane runs in the test's namespaces, and the workers are guests.
-# tests/kubernetes uses the same control plane and images.
+# shellcheck shell=bash disable=SC2154 # lib.sh sets dir, binary, repo and guest_number.
+# A Kubernetes for tests/vm/kubernetes and kubernetes-upgrade: the control plane runs in the test's namespaces, and the
+# workers are guests. tests/kubernetes uses the same control plane and images.
 # It has no DNS and no kube-proxy. The API server listens on the address of its Service, and pods are routed.
 
 API_SERVER=10.96.0.1
@@ -10,8 +10,13 @@ SIDECAR_NAMES=(csi-provisioner csi-attacher csi-resizer csi-node-driver-registra
 AWAIT_TIMEOUT_S=900
 AWAIT_INTERVAL_S=2
 # The release whose chart and program the tests upgrade, and further tags of the image under test.
-OLD_RELEASE=a50358f
+# shellcheck disable=SC2034 # The tests use it.
+LAST_RELEASE=1433424
 IMAGE_TAGS=(next later)
+# Kubernetes' default, by the workers' clocks.
+NODE_GRACE_S=50
+# Only the guests have this label, because only their kernels have an initiator.
+GUEST_LABEL=initiator=kernel
 
 # await COMMAND...: repeats the command until it succeeds.
 await() {
@@ -39,12 +44,24 @@ host_ctr() { ctr --address "$dir/containerd.sock" --namespace k8s.io "$@"; }
 
 version_of() { "$1" --version | cut -d' ' -f2; }
 
-# Prints the chart's directory. It has a link to a file outside.
-unpack_old_chart() { git -C "$repo" archive $OLD_RELEASE deploy | tar -x -m -C "$dir" && echo "$dir/deploy/helm/md99"; }
+# chart_of COMMIT: prints the directory of that release's chart. The chart has a link to a file outside.
+chart_of() {
+    git -C "$repo" archive --prefix "$1/" "$1" deploy | tar -x -m -C "$dir" && echo "$dir/$1/deploy/helm/md99"
+}
 
-# load_images ROOT [OLD_PROGRAM]: unpacks all images into a containerd's root, which an emulated guest would do slowly.
+# tag_of COMMIT: the tag of that release's image. Its version would not do, because the program under test may have the same.
+tag_of() { echo "release-$1"; }
+
+# load_md99 PROGRAM TAG
+load_md99() {
+    host_ctr images import "$("$repo/deploy/build-image" --binary "$1" --name "localhost/md99:$2" --output "$dir/md99-image.tar")"
+    rm "$dir/md99-image.tar"
+}
+
+# load_images ROOT [RELEASE...]: unpacks all images into a containerd's root, which an emulated guest would do slowly.
+# tests/old-release must have built the releases, because the test has no network.
 load_images() {
-    local root=$dir/image-root name tag containerd program
+    local root=$dir/image-root name tag containerd release
     echo 'version = 2
 disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]' >"$dir/containerd.toml"
     containerd --config "$dir/containerd.toml" --root "$1" --state "$dir/containerd" --address "$dir/containerd.sock" \
@@ -60,25 +77,23 @@ disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"
         install -D -t "$root/bin" "$MD99_SIDECARS/$name"
         pack_image "registry.k8s.io/sig-storage/$name:$tag" "$root" "[\"$name\"]" | host_ctr images import -
     done
-    for program in "${@:2}" "$binary"; do
-        host_ctr images import "$("$repo/deploy/build-image" --binary "$program" --output "$dir/md99-image.tar")"
-    done
-    rm "$dir/md99-image.tar"
+    for release in "${@:2}"; do load_md99 "$("$repo/tests/old-release" "$release")" "$(tag_of "$release")"; done
+    load_md99 "$binary" "$(version_of "$binary")"
     host_ctr images tag "localhost/md99:$(version_of "$binary")" "${IMAGE_TAGS[@]/#/localhost/md99:}"
     kill "$containerd"
     wait "$containerd" || true
 }
 
-# add_workers NAME...: each guest gets a disk with a worker's programs and the images.
+# add_workers IMAGES NAME...: each guest gets a disk with a worker's programs, and with that root of `load_images`.
 add_workers() {
     local files=$dir/worker-files name number=0
     mkdir -p "$files"/{bin,cni}
     for name in "${WORKER_PROGRAMS[@]}"; do cp "$(command -v "$name")" "$files/bin"; done
     cp "${CNI_PLUGINS[@]}" "$files/cni"
     dpkg-deb --fsys-tarfile "$("$here/guest")/kernel.deb" | tar -x -O --wildcards '*/overlay.ko.xz' | xz -d >"$files/overlay.ko"
-    load_images "$files/containerd" "$old_binary" >"$dir/images.log" 2>&1
+    cp -a "$1" "$files/containerd"
     mkfs.ext4 -q -E lazy_itable_init=0 -d "$files" "$dir/worker.img" 8G >/dev/null
-    for name; do
+    for name in "${@:2}"; do
         add_guest "$name" $((++number)) 3072 1
         cp --sparse=always "$dir/worker.img" "$dir/$name-worker.img"
         add_disk "$name" worker 8G
@@ -108,8 +123,7 @@ control_plane_starts() {
     kubectl config set-context test --cluster test --user admin
     kubectl config use-context test
     await kubectl get --raw /readyz
-    # The default of 50 s, by the workers' clocks.
-    grace=$(jq -n "50 / ${CLOCK_RATE:-1} | round")s
+    grace=$(jq -n "$NODE_GRACE_S / ${CLOCK_RATE:-1} | round")s
     kube-controller-manager --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 --root-ca-file "$certificate" \
         --service-account-private-key-file "$dir/accounts.key" --flex-volume-plugin-dir "$dir/flex" \
         --node-monitor-grace-period "$grace" >"$dir/manager.log" 2>&1 &
@@ -122,4 +136,5 @@ worker_starts() {
     on "$1" 'cat >/etc/kubeconfig' <"$KUBECONFIG"
     inside "$1" kubernetes become_worker "$SUBNET" "${guest_number[$1]}" "${guest_number[@]}"
     await is_ready "$1"
+    kubectl label node "$1" $GUEST_LABEL
 }
