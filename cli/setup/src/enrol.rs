@@ -296,7 +296,7 @@ async fn enrol(
         } else {
             kind_of(&error)
         };
-        let failure = failure(error)
+        let failure = explain(error)
             .of_kind(kind)
             .while_doing(&format!("{} cannot join", plan.name));
         match numbers.next() {
@@ -351,6 +351,17 @@ fn set_aside(host: &Host<'_>, plan: &Plan) -> Outcome<Vec<RenamedConfig>> {
         .iter()
         .try_for_each(|renamed| layout::rename(&renamed.config, &renamed.backup))?;
     Ok(renames)
+}
+
+/// Keeps the step apart from the cause, for `--json` and `bootstrap`.
+fn explain(error: JoinError) -> Failure {
+    match error {
+        JoinError::NoAnswer { last, .. } => Failure::new(format!(
+            "no storage node in the token completed the join ({last})"
+        ))
+        .next("check that the node runs and that its port is reachable, then repeat the command"),
+        other => failure(other),
+    }
 }
 
 fn kind_of(error: &JoinError) -> ErrorKind {

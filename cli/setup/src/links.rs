@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cli_base::network::check_new_host;
-use proto_cluster::cluster::{GatewayInfo, Principal};
+use proto_cluster::cluster::{GatewayInfo, Principal, Reason};
 use proto_tls::tls::Tls;
 
 use super::host::{HostArgs, Installed};
@@ -35,13 +35,21 @@ pub async fn check_links(args: &HostArgs, installed: &Installed) {
     }
 }
 
-pub(super) async fn warn(layout: &Layout, own: &Daemon, running: &[Daemon]) {
-    if try_warn(layout, own, running).await.is_none() {
+/// Warns of every fault, and returns the first.
+pub(super) async fn warn(layout: &Layout, own: &Daemon, running: &[Daemon]) -> Option<Reason> {
+    let Some(faults) = find_faults(layout, own, running).await else {
         render::aside("note: this host's links are untested; `cluster check-network` tests them");
+        return None;
+    };
+    for reason in &faults {
+        render::aside(format!(
+            "warning: {reason}; `cluster check-network` tests every link"
+        ));
     }
+    faults.into_iter().next()
 }
 
-async fn try_warn(layout: &Layout, own: &Daemon, running: &[Daemon]) -> Option<()> {
+async fn find_faults(layout: &Layout, own: &Daemon, running: &[Daemon]) -> Option<Vec<Reason>> {
     let identity_of = |daemon: &Daemon| identity(&layout.tls(daemon.file()));
     let (tls, own) = identity_of(own)?;
     let listening: Vec<Principal> = running
@@ -69,12 +77,7 @@ async fn try_warn(layout: &Layout, own: &Daemon, running: &[Daemon]) -> Option<(
             nvme_portal: None,
         });
     }
-    for reason in check_new_host(&status, control.tls(), &own, &listening).await {
-        render::aside(format!(
-            "warning: {reason}; `cluster check-network` tests every link"
-        ));
-    }
-    Some(())
+    Some(check_new_host(&status, control.tls(), &own, &listening).await)
 }
 
 fn identity(dir: &Path) -> Option<(Tls, Principal)> {

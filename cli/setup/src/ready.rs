@@ -5,7 +5,7 @@ use std::time::Duration;
 use client_control::control::{ControlClient, ControlConfig, ControlError, MemberMemory};
 use node_control::control::voters;
 use node_daemon::daemon::config::{NodeConfig, PoolConfig};
-use proto_cluster::cluster::{ClusterStatus, Pool};
+use proto_cluster::cluster::{ClusterStatus, Pool, Reason};
 use proto_tls::tls::Tls;
 use tokio::time::{Instant, sleep};
 
@@ -72,6 +72,7 @@ pub(super) async fn wait(
     let mut since = Instant::now();
     let mut last = String::new();
     let mut has_checked_links = false;
+    let mut link_fault = None;
     loop {
         let why = match control.status(false).await {
             Ok(status) => match obstacle(&status, name, daemons, &pools) {
@@ -93,22 +94,36 @@ pub(super) async fn wait(
         if why != last {
             since = Instant::now();
             last = why;
+            // The host has advanced, so the fault may be gone.
+            link_fault = None;
         }
         if !has_checked_links && since.elapsed() > CHECK_LINKS_AFTER {
             has_checked_links = true;
             progress.done();
-            super::links::warn(&host.layout, &host.daemon, daemons).await;
+            link_fault = super::links::warn(&host.layout, &host.daemon, daemons).await;
             progress = render::Progress::new("waiting:");
         }
         if since.elapsed() > TIMEOUT || began.elapsed() > TOTAL_TIMEOUT {
-            return Err(Failure::new(format!("{name} is configured and started, but {last}")).of_kind(ErrorKind::TimedOut).next(format!(
-                "see `journalctl -u 'md99-*'`, and check that no firewall blocks the ports in {}; then repeat the command",
-                host.config().display()
-            )));
+            return Err(timed_out(host, name, &last, link_fault));
         }
         progress.at(last.as_str());
         sleep(POLL_INTERVAL).await;
     }
+}
+
+fn timed_out(host: &Host<'_>, name: &str, obstacle: &str, link_fault: Option<Reason>) -> Failure {
+    let mut cause = format!("{name} is configured and started, but {obstacle}");
+    let mut next = format!(
+        "see `journalctl -u 'md99-*'`, and check that no firewall blocks the ports in {}",
+        host.config().display()
+    );
+    if let Some(fault) = link_fault {
+        cause += &format!(": {}", fault.cause);
+        next = fault.next.unwrap_or(next);
+    }
+    Failure::new(cause)
+        .of_kind(ErrorKind::TimedOut)
+        .next(format!("{next}; then repeat the command"))
 }
 
 fn pools_of<'a>(status: &'a ClusterStatus, name: &'a str) -> impl Iterator<Item = &'a Pool> {

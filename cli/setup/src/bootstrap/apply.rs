@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use proto_tls::tls::Token;
@@ -13,7 +13,8 @@ use serde::Deserialize;
 use super::facts::{Facts, Role};
 use super::plan::{BASE_PROGRAMS, DEPENDENCIES, HostPlan, PORTAL_PORTS, Phase, Plan, Step};
 use super::pools::GROUP;
-use super::{BootstrapArgs, configs, program};
+use super::progress::watch;
+use super::{BootstrapArgs, cause, configs, program};
 use crate::failure::{Failure, Outcome};
 use crate::quote;
 use crate::render;
@@ -61,7 +62,7 @@ impl<'a> Driver<'a> {
     }
 
     async fn run(&self, host: &str, commands: &str) -> Outcome<String> {
-        self.shell.run(host, &self.script(commands)).await
+        cause::check(host, self.shell.run(host, &self.script(commands)).await?)
     }
 
     pub(super) async fn probe(&self) -> Outcome<Vec<Facts>> {
@@ -70,7 +71,10 @@ impl<'a> Driver<'a> {
         let advice = format!(
             "`ssh -o BatchMode=yes {user}@HOST{sudo} true` must work for every host, even for this one"
         );
-        let probes = self.args.hosts().map(|host| self.probe_host(host));
+        let probes = self
+            .args
+            .hosts()
+            .map(|host| watch(host, "checking the host", self.probe_host(host)));
         gather(join_all(probes).await).map_err(|failure| or_next(failure, advice))
     }
 
@@ -122,7 +126,8 @@ impl<'a> Driver<'a> {
                     .iter()
                     .find(|it| it.is_new() && Format::of_host(&it.report) == Some(format))
             {
-                packages.push(self.shell.describe(&facts.host, path, format).await?);
+                let describing = self.shell.describe(&facts.host, path, format);
+                packages.push(watch(&facts.host, "reading the package", describing).await?);
             }
         }
         Ok(packages)
@@ -149,7 +154,8 @@ impl<'a> Driver<'a> {
                 return Ok(());
             }
             commands += "wait";
-            match value(&self.run(host, &commands).await?, "blocked") {
+            let said = watch(host, "checking its links", self.run(host, &commands)).await?;
+            match value(&said, "blocked") {
                 Some(port) => Err(Failure::new(format!("{host} cannot reach {port}")).next(
                     "open TCP ports 7400 to 7410 between the hosts, or choose another --network",
                 )),
@@ -177,7 +183,7 @@ impl<'a> Driver<'a> {
             self.run_phase(plan, host, Phase::Join).await?;
         }
         render::aside("checking the cluster and its network");
-        self.verify(plan).await
+        watch(&plan.admin.host, "checking the cluster", self.verify(plan)).await
     }
 
     async fn run_phase(&self, plan: &Plan<'_>, host: &HostPlan<'_>, phase: Phase) -> Outcome {
@@ -185,10 +191,15 @@ impl<'a> Driver<'a> {
         for step in host.steps.iter().filter(|step| step.phase() == phase) {
             let words = format!("{name}: {}", step.words());
             render::aside(&words);
-            let said = self
-                .run_step(plan, host, step)
+            let began = Instant::now();
+            let said = watch(name, step.activity(), self.run_step(plan, host, step))
                 .await
                 .map_err(|failure| failure.while_doing(&words))?;
+            render::aside(format!(
+                "{name}: finished {} in {}",
+                step.activity(),
+                render::span(began.elapsed())
+            ));
             for warning in said.lines().filter_map(|line| value(line, "warning:")) {
                 render::aside(format!("warning: {name}: {warning}"));
             }
@@ -274,7 +285,7 @@ impl<'a> Driver<'a> {
                     command += &format!(" --portal={}", quote(&portal.to_string()));
                 }
                 let script = self.script(&command);
-                self.shell.run_with_input(name, &script, token).await
+                cause::check(name, self.shell.run_with_input(name, &script, token).await?)
             }
         }
     }

@@ -122,17 +122,23 @@ open_ufw() {
     ufw allow in on "$interface" proto tcp from "$from" to any port "$(echo "$*" | tr ' ' ,)"
 }
 
-# set_up init|join ARGUMENT...: drops the standard output, which holds the tokens of `init`.
-set_up() {
-    said=$(md99 "$@" 2>&1 >/dev/null) || fail "$said"
-    echo "$said"
+# ask ARGUMENT...: runs md99, and prints its messages. Only a failure also prints the JSON, which `cause.rs` reads. After a
+# success, it holds the tokens of `init`.
+ask() {
+    { document=$(md99 "$@" --json) && return; } 2>&1
+    printf 'failed-with %s\n' "$(printf %s "$document" | tr -d '\n')"
+    return 1
 }
+
+# set_up init|join ARGUMENT...
+set_up() { ask "$@" || exit 0; }
 
 # The daemons may not have heard of the last host yet.
 check_network() {
     for pause_s in 0 2 5; do
         sleep $pause_s
-        said=$(md99 check-network 2>&1) && return
+        said=$(ask check-network) && return
     done
-    fail "$said"
+    printf '%s\n' "$said"
+    exit 0
 }

@@ -2,10 +2,12 @@
 //!
 //! `facts` and `configs` read a host's report. `plan` decides, with `address` and `pools`. `apply`
 //! carries out the steps, with the shell functions of `host.sh` and `disks.sh`, and the files of
-//! `program`. Every run derives its plan from the hosts, so a run may end at any point.
+//! `program`. `progress` shows the steps, and `cause` words a failure. Every run derives its plan from
+//! the hosts, so a run may end at any point.
 
 mod address;
 mod apply;
+mod cause;
 mod configs;
 #[cfg(test)]
 mod disk_tests;
@@ -13,6 +15,7 @@ mod facts;
 mod plan;
 mod pools;
 mod program;
+mod progress;
 #[cfg(test)]
 mod tests;
 
@@ -200,14 +203,7 @@ pub(crate) async fn run(args: BootstrapArgs) -> Outcome {
         );
     }
     let began = Instant::now();
-    let health = driver.apply(&plan).await.map_err(|failure| {
-        let first = failure
-            .advice()
-            .unwrap_or_else(|| "remove that cause".to_owned());
-        failure.next(format!(
-            "{first}; then repeat this command, which continues where it stopped"
-        ))
-    })?;
+    let health = driver.apply(&plan).await.map_err(cause::advise_repeating)?;
     render::line(format!(
         "every host is in the cluster after {} s; its status is {health}",
         began.elapsed().as_secs()

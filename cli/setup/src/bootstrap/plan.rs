@@ -88,6 +88,20 @@ impl Step<'_> {
         }
     }
 
+    /// A short form of [`Self::words`], for the lines that show the step's time.
+    pub(super) fn activity(&self) -> &'static str {
+        match self {
+            Self::InstallDependencies { .. } => "installing packages",
+            Self::InstallPackage(_) | Self::InstallProgram => "installing md99",
+            Self::DisableNfsServer => "disabling nfs-server",
+            Self::StartMultipathd => "starting multipathd",
+            Self::OpenPorts { .. } => "opening ports",
+            Self::CreateGroup(_) => "creating the volume group",
+            Self::Init { .. } => "creating the cluster",
+            Self::Join { .. } => "joining",
+        }
+    }
+
     pub(super) fn words(&self) -> String {
         let daemons = |role: &Role, pools: &[String]| match role {
             Role::Server => format!("a node on {}", pools.join(", ")),

@@ -2,7 +2,13 @@
 //! `mock-host`. `tests/vm/bootstrap` uses the real ones.
 
 use std::fs::{self, File};
+use std::io::Read;
+use std::net::TcpListener;
+use std::os::fd::AsFd;
 use std::process::Command;
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use serde_json::Value;
 
 use crate::hosts::Hosts;
 use crate::support::*;
@@ -92,10 +98,15 @@ fn failed_runs_are_completed_and_a_further_host_joins() {
     let first = "--yes --pool=/run/pool --package=md99.deb server1 --client=client";
     hosts.ok("server1", "touch /run/broken-md99-node.service");
     hosts.ok("client", "touch /run/broken-md99-gateway.service");
+    let refusal = site.fails(first);
     says(
-        &site.fails(first),
-        &["md99-node.service failed", "repeat this command"],
+        &refusal,
+        &[
+            "md99-node.service failed",
+            "next: on server1, see `journalctl -u md99-node.service`; then repeat this command",
+        ],
     );
+    assert_eq!(refusal.matches("next:").count(), 1, "{refusal}");
     says(&site.fails(first), &["md99-gateway.service failed"]);
     let mut said = site.ok(first);
     said +=
@@ -107,6 +118,61 @@ fn failed_runs_are_completed_and_a_further_host_joins() {
 
     said += &fs::read_to_string(site.mock.dir().join("command-lines")).unwrap();
     assert!(crate::hosts::tokens(&said.replace(['\'', '"', '='], " ")).is_empty());
+}
+
+#[test]
+fn three_servers_and_a_client_show_each_step_with_its_time() {
+    let Some(site) = Site::boot(3) else { return };
+    let args = "--yes --json --pool=/run/pool server1 server2 server3 --client=client";
+    let done = output(site.bootstrap(args));
+    let said = stderr(&done);
+    println!("{said}");
+    let result: Value = serde_json::from_str(&stdout(&done)).unwrap();
+    assert_eq!(result["health"], "HEALTHY", "{result}");
+    for host in result["hosts"].as_array().unwrap() {
+        let finished = format!("\n{}: finished ", host["host"].as_str().unwrap());
+        let steps = host["steps"].as_array().unwrap();
+        assert_eq!(said.matches(&finished).count(), steps.len());
+    }
+    says(
+        &said,
+        &[
+            "server1: finished creating the cluster in ",
+            "client: finished joining in ",
+        ],
+    );
+}
+
+#[test]
+fn a_failed_join_has_one_cause_and_one_step() {
+    let Some(site) = Site::boot(2) else { return };
+    let hosts = &site.hosts;
+    let args = "--yes --pool=/run/pool --package=md99.deb server1 server2";
+    // After the checks, server2 finds a listener that hangs up in place of server1's node.
+    let divert = "ip address add 10.0.0.1/32 dev lo";
+    hosts.ok("server2", &format!("echo '{divert}' >/run/hook"));
+    let network = File::open(hosts.network_of("server2")).unwrap();
+    std::thread::spawn(move || {
+        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+        let listener = wait_for("the diversion", || TcpListener::bind("10.0.0.1:7400").ok());
+        for mut connection in listener.incoming().take(1000).flatten() {
+            _ = connection.read(&mut [0; 1 << 14]);
+        }
+    });
+
+    let said = site.fails(args);
+    println!("{said}");
+    says(&said, &["server2: still joining after "]);
+    for once in ["error:", "10.0.0.1:7400", "next:", "repeat"] {
+        assert_eq!(said.matches(once).count(), 1, "{once}: {said}");
+    }
+    says(&said, &["next: on server2, check that the node runs"]);
+
+    hosts.ok(
+        "server2",
+        "rm /run/hook; ip address delete 10.0.0.1/32 dev lo",
+    );
+    site.ok(args);
 }
 
 #[test]
