@@ -1,11 +1,14 @@
-//! The table of all commands. It groups them by task for `--help`, and says which of them change
-//! something.
+//! The table of all commands. It groups them into the topics of `help`, and says which of them
+//! change something.
 //!
 //! A command that changes something gets `--json` from here, and [`crate::output`] prints its
-//! result or its error.
+//! result or its error. `pages` writes the help texts, and `rules` holds the commands to common rules.
+
+pub(crate) mod pages;
+#[cfg(test)]
+mod rules;
 
 use std::ffi::OsString;
-use std::fmt::Write;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -14,32 +17,39 @@ pub(crate) const WIDTH: usize = 110;
 /// The id and the long name of the flag.
 const JSON: &str = "json";
 
-/// The commands for one task, in the order of `--help`.
+/// The commands for one task, in the order of their help.
 pub(crate) struct Group {
+    /// The word after `cluster help`. No command has this name.
+    pub(crate) topic: &'static str,
     pub(crate) title: &'static str,
     pub(crate) commands: &'static [&'static str],
 }
 
+/// The commands that `--help` lists. Each is also in one of [`GROUPS`].
+pub(crate) const EVERYDAY: Group = Group {
+    topic: "everyday",
+    title: "Everyday commands",
+    commands: &[
+        "status",
+        "create-volume",
+        "list-volumes",
+        "show-volume",
+        "connect-volume",
+        "disconnect-volume",
+        "resize-volume",
+        "delete-volume",
+    ],
+};
+
 /// Every public command is in one group.
 pub(crate) const GROUPS: &[Group] = &[
     Group {
-        title: "Everyday commands",
-        commands: &[
-            "status",
-            "create-volume",
-            "list-volumes",
-            "show-volume",
-            "connect-volume",
-            "disconnect-volume",
-            "resize-volume",
-            "delete-volume",
-        ],
-    },
-    Group {
+        topic: "trial",
         title: "Try md99 on one machine",
         commands: &["demo", "dev"],
     },
     Group {
+        topic: "setup",
         title: "Set up and upgrade a cluster",
         commands: &[
             "bootstrap",
@@ -55,8 +65,16 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        title: "Serve, tune and copy volumes",
+        topic: "volumes",
+        title: "Create, serve, tune and copy volumes",
         commands: &[
+            "create-volume",
+            "list-volumes",
+            "show-volume",
+            "delete-volume",
+            "connect-volume",
+            "disconnect-volume",
+            "resize-volume",
             "set-volume",
             "rename-volume",
             "undelete-volume",
@@ -71,20 +89,25 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        topic: "nfs",
         title: "Share files over NFS",
         commands: &[
             "create-share",
             "list-shares",
+            "show-share",
+            "delete-share",
             "set-share",
             "unshare-volume",
             "shares",
         ],
     },
     Group {
+        topic: "snapshots",
         title: "Take snapshots, and use them",
         commands: &[
             "create-snapshot",
             "list-snapshots",
+            "show-snapshot",
             "delete-snapshot",
             "lock-snapshot",
             "set-schedule",
@@ -97,14 +120,17 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        topic: "backups",
         title: "Back up and restore volumes",
         commands: &[
             "add-repository",
             "list-repositories",
+            "show-repository",
             "move-repository",
             "remove-repository",
             "backup-volume",
             "list-backups",
+            "show-backup",
             "restore-volume",
             "read-backup",
             "verify-backup",
@@ -116,22 +142,7 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        title: "Get notified of faults",
-        commands: &[
-            "add-notifier",
-            "list-notifiers",
-            "test-notifier",
-            "remove-notifier",
-            "list-findings",
-            "mute-finding",
-            "unmute-finding",
-        ],
-    },
-    Group {
-        title: "Watch and stop long work",
-        commands: &["list-jobs", "cancel-job"],
-    },
-    Group {
+        topic: "standbys",
         title: "Keep a standby in another cluster",
         commands: &[
             "follow-volume",
@@ -141,6 +152,7 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        topic: "access",
         title: "Control which initiators log in",
         commands: &[
             "allow-initiator",
@@ -150,6 +162,7 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        topic: "encryption",
         title: "Manage encrypted volumes",
         commands: &[
             "unlock-volume",
@@ -160,6 +173,7 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        topic: "nodes",
         title: "Manage nodes, pools and gateways",
         commands: &[
             "list-nodes",
@@ -167,16 +181,19 @@ pub(crate) const GROUPS: &[Group] = &[
             "maintenance",
             "remove-node",
             "list-pools",
+            "show-pool",
             "add-pool",
             "set-pool",
             "remove-pool",
             "replace-disk",
             "list-gateways",
+            "show-gateway",
             "set-portal",
             "remove-gateway",
         ],
     },
     Group {
+        topic: "replicas",
         title: "Move replicas",
         commands: &[
             "drain-node",
@@ -187,12 +204,16 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        title: "Monitor and measure",
+        topic: "monitoring",
+        title: "Monitor and measure, and stop long work",
         commands: &[
+            "status",
             "top",
             "iostat",
             "dashboard",
             "events",
+            "list-jobs",
+            "cancel-job",
             "check-network",
             "support-bundle",
             "bench",
@@ -200,6 +221,21 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        topic: "notifications",
+        title: "Get notified of faults",
+        commands: &[
+            "add-notifier",
+            "list-notifiers",
+            "show-notifier",
+            "test-notifier",
+            "remove-notifier",
+            "list-findings",
+            "mute-finding",
+            "unmute-finding",
+        ],
+    },
+    Group {
+        topic: "security",
         title: "Manage tokens and identities",
         commands: &[
             "create-token",
@@ -219,6 +255,7 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        topic: "recovery",
         title: "Check and recover data",
         commands: &[
             "verify-volume",
@@ -251,6 +288,13 @@ const UNCHANGING: &[&str] = &[
     "list-nodes",
     "show-node",
     "list-gateways",
+    "show-gateway",
+    "show-pool",
+    "show-share",
+    "show-snapshot",
+    "show-repository",
+    "show-backup",
+    "show-notifier",
     "list-sessions",
     "list-keys",
     "list-tokens",
@@ -273,18 +317,23 @@ const UNCHANGING: &[&str] = &[
     "demo",
 ];
 
-/// Completes the derived command line with the groups and with `--json`.
+/// Completes the derived command line with its help and with `--json`.
 pub(crate) fn complete(root: Command) -> Command {
     let root = root.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
-        let position = GROUPS
-            .iter()
+        let position = with_everyday()
             .flat_map(|group| group.commands)
             .position(|known| *known == name);
-        add_json(command.display_order(position.unwrap_or(usize::MAX)), &name)
+        let command = add_json(command.display_order(position.unwrap_or(usize::MAX)), &name);
+        pages::common_flags_first(command)
     });
-    let template = template(&root);
+    let template = pages::overview(&root);
     root.help_template(template)
+}
+
+/// The everyday commands, and then every group.
+pub(crate) fn with_everyday() -> impl Iterator<Item = &'static Group> {
+    std::iter::once(&EVERYDAY).chain(GROUPS)
 }
 
 /// `path` is the command's name after those of its parents, as in `dev up`.
@@ -350,152 +399,4 @@ pub(crate) fn members<'a>(
         .commands
         .iter()
         .filter_map(|name| root.find_subcommand(name))
-}
-
-/// clap lists subcommands under a single heading, so the template contains the list itself.
-fn template(root: &Command) -> String {
-    let heading = root.get_styles().get_header();
-    let literal = root.get_styles().get_literal();
-    let name_width = GROUPS
-        .iter()
-        .flat_map(|group| group.commands)
-        .map(|name| name.len())
-        .max()
-        .unwrap_or_default();
-    let indent = name_width + 4;
-    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for group in GROUPS {
-        let _ = writeln!(text, "\n{heading}{}:{heading:#}", group.title);
-        for command in members(root, group) {
-            let about = command
-                .get_about()
-                .map(ToString::to_string)
-                .unwrap_or_default();
-            let about = wrap(&about, WIDTH - indent).join(&format!("\n{:indent$}", ""));
-            let _ = writeln!(
-                text,
-                "  {literal}{:name_width$}{literal:#}  {about}",
-                command.get_name()
-            );
-        }
-    }
-    let _ = write!(text, "\n{heading}Options:{heading:#}\n{{options}}\n\n");
-    text + "`cluster help COMMAND` describes one command."
-}
-
-/// Breaks text into lines of at most `width` columns.
-fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
-        match lines.last_mut() {
-            Some(line) if line.len() + 1 + word.len() <= width => {
-                line.push(' ');
-                line.push_str(word);
-            }
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    lines
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The public commands without subcommands, with their paths.
-    fn leaves(parent: &Command, prefix: &str) -> Vec<(String, Command)> {
-        let mut found = Vec::new();
-        for command in parent
-            .get_subcommands()
-            .filter(|command| !command.is_hide_set())
-        {
-            let path = format!("{prefix}{}", command.get_name());
-            if command.has_subcommands() {
-                found.extend(leaves(command, &format!("{path} ")));
-            } else {
-                found.push((path, command.clone()));
-            }
-        }
-        found
-    }
-
-    #[test]
-    fn every_public_command_is_in_exactly_one_group() {
-        let root = crate::command();
-        let public = root
-            .get_subcommands()
-            .filter(|command| !command.is_hide_set());
-        let mut public: Vec<&str> = public.map(Command::get_name).collect();
-        let mut grouped: Vec<&str> = GROUPS
-            .iter()
-            .flat_map(|group| group.commands)
-            .copied()
-            .collect();
-        public.sort_unstable();
-        grouped.sort_unstable();
-        assert_eq!(grouped, public);
-    }
-
-    #[test]
-    fn help_begins_with_the_everyday_commands_and_fits_its_width() {
-        let help = crate::command().render_help().to_string();
-        let first = help
-            .lines()
-            .skip_while(|line| *line != "Everyday commands:")
-            .nth(1);
-        assert!(
-            first.is_some_and(|line| line.starts_with("  status ")),
-            "{help}"
-        );
-        for name in GROUPS.iter().flat_map(|group| group.commands) {
-            assert!(
-                help.contains(&format!("\n  {name} ")),
-                "{name} is not in: {help}"
-            );
-        }
-        assert!(
-            help.contains("--config") && help.lines().all(|line| line.len() <= WIDTH),
-            "{help}"
-        );
-    }
-
-    #[test]
-    fn every_changing_command_takes_json() {
-        let leaves = leaves(&crate::command(), "");
-        for (path, command) in leaves
-            .iter()
-            .filter(|(path, _)| !UNCHANGING.contains(&path.as_str()))
-        {
-            assert!(
-                command
-                    .get_arguments()
-                    .any(|arg| arg.get_long() == Some(JSON)),
-                "{path} lacks --json"
-            );
-        }
-        for path in UNCHANGING {
-            assert!(
-                leaves.iter().any(|(known, _)| known == path),
-                "there is no command {path}"
-            );
-        }
-    }
-
-    #[test]
-    fn only_a_changing_command_with_the_flag_reports_in_json() {
-        for (line, expected) in [
-            ("cluster delete-volume tank --json", true),
-            ("cluster resize-volume tank --size 1G --json", true),
-            ("cluster rebalance --json", true),
-            ("cluster dev down --dir d --json", true),
-            ("cluster delete-volume tank", false),
-            ("cluster status --json", false),
-            ("cluster dev ps --dir d --json", false),
-        ] {
-            let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let matches = crate::command().try_get_matches_from(&args).unwrap();
-            assert_eq!(wants_json(&matches), expected, "{line}");
-            assert_eq!(mentions_json(&crate::command(), &args), expected, "{line}");
-        }
-    }
 }

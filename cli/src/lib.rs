@@ -25,11 +25,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use cli_base::{admin, areas, keys, log, metrics, output};
+use cli_base::{admin, advice, areas, keys, log, metrics, output};
 use futures::future::LocalBoxFuture;
 
 use commands::status::check;
 use failure::{Failure, Outcome};
+
+/// The heading of the options that every command takes.
+const GLOBAL: &str = "Global options";
 
 /// md99: replicated block volumes from ordinary servers, over iSCSI or NVMe/TCP.
 #[derive(Debug, Parser)]
@@ -38,26 +41,29 @@ use failure::{Failure, Outcome};
 struct Cli {
     /// Cluster file [default: /etc/md99/cluster.toml]; for `node` and `gateway`, the daemon's own
     /// configuration
-    #[arg(long, global = true, env = "MD99_CONFIG", value_name = "FILE")]
+    #[arg(long, global = true, env = "MD99_CONFIG", value_name = "FILE", help_heading = GLOBAL)]
     config: Option<PathBuf>,
     /// Log filter for standard error, such as info or client=debug
     /// [default: info for daemons, warn for commands]
-    #[arg(long, global = true, env = "MD99_LOG", value_name = "FILTER")]
+    #[arg(long, global = true, env = "MD99_LOG", value_name = "FILTER", help_heading = GLOBAL)]
     log: Option<String>,
-    /// Format of the log
+    /// Format of the log: text, or json with one object per line
     #[arg(
         long,
         global = true,
         env = "MD99_LOG_FORMAT",
         value_enum,
         default_value = "text",
-        value_name = "FORMAT"
+        value_name = "FORMAT",
+        hide_possible_values = true,
+        help_heading = GLOBAL
     )]
     log_format: log::Format,
     #[command(subcommand)]
     command: Command,
+    /// The name of `command`.
     #[arg(skip)]
-    may_purge: bool,
+    name: String,
 }
 
 #[derive(Debug, Subcommand)]
@@ -71,6 +77,7 @@ enum Command {
     /// Run a gateway (a daemon)
     Gateway(daemon::DaemonArgs),
     /// Run the NFS servers of a gateway's shares (a daemon)
+    #[command(after_help = "`cluster help nfs` lists the commands that manage shares.")]
     Shares(commands::share_agent::AgentArgs),
     /// Run the Kubernetes CSI driver (a daemon)
     Csi(Box<commands::csi::CsiArgs>),
@@ -97,6 +104,7 @@ enum Command {
     /// Add this host to a cluster, as a storage node, as a client with a gateway, or as a witness
     Join(Box<commands::join::JoinArgs>),
     /// Show the cluster's health, members and volumes
+    #[command(visible_alias = "health")]
     Status(commands::status::StatusArgs),
     /// Install a package on every host through ssh, and restart the daemons one at a time
     Upgrade(Box<cli_setup::UpgradeArgs>),
@@ -107,9 +115,14 @@ enum Command {
     /// Show one node: its pools and replicas
     ShowNode(commands::node::ShowArgs),
     /// List the pools of all nodes
+    #[command(visible_alias = "df")]
     ListPools(commands::pools::ListArgs),
+    /// Show one pool: its space, its problems and its replicas
+    ShowPool(commands::pools::ShowArgs),
     /// List gateways
     ListGateways(commands::gateway::ListArgs),
+    /// Show one gateway: its portals and its volumes
+    ShowGateway(commands::gateway::ShowArgs),
     /// Change the address at which initiators log in to this host's gateway
     SetPortal(commands::portal::SetPortalArgs),
     /// Remove a retired gateway from the cluster
@@ -117,6 +130,7 @@ enum Command {
     /// Create a volume and export it
     CreateVolume(commands::volume::CreateArgs),
     /// List volumes
+    #[command(visible_alias = "ls")]
     ListVolumes(commands::volume::ListArgs),
     /// Show one volume: its mirrors and replicas
     ShowVolume(commands::volume::ShowArgs),
@@ -207,6 +221,9 @@ enum Command {
     /// Generate man pages, shell completions or the command reference
     #[command(hide = true)]
     Generate(commands::generate::GenerateArgs),
+    /// The same as --version
+    #[command(hide = true)]
+    Version,
 }
 
 /// The whole command line.
@@ -217,15 +234,15 @@ fn command() -> clap::Command {
 /// Parses the arguments, and selects the form of the output.
 fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     let mut command = command();
+    if let Some(page) = help::pages::requested(&command, args) {
+        return Err(page);
+    }
     let matches = command.try_get_matches_from_mut(args).map_err(|error| {
-        let advice = error
-            .use_stderr()
-            .then(|| guess::advice(&command, args))
-            .flatten();
-        let error = advice.map_or(error, |text| {
-            clap::Error::raw(clap::error::ErrorKind::InvalidSubcommand, text)
-        });
-        if error.use_stderr() && help::mentions_json(&command, args) {
+        if !error.use_stderr() {
+            return error;
+        }
+        let error = guess::improve(&command, args, error);
+        if help::mentions_json(&command, args) {
             output::usage_as_json(&error);
         }
         error
@@ -234,7 +251,7 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
         output::select_json();
     }
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
-    cli.may_purge = matches.subcommand_name().is_some_and(purges::may_purge);
+    cli.name = matches.subcommand_name().unwrap_or_default().to_owned();
     Ok(cli)
 }
 
@@ -252,6 +269,7 @@ pub fn main() -> ExitCode {
             return output::finish(Ok(()));
         }
     };
+    advice::set_command(&cli.name);
     let daemon = matches!(
         cli.command,
         Command::Node(_) | Command::Gateway(_) | Command::Shares(_)
@@ -286,7 +304,7 @@ pub fn main() -> ExitCode {
                 daemon::ignore_hangups()?;
             }
             let config = cli.config.as_deref();
-            if cli.may_purge {
+            if purges::may_purge(&cli.name) {
                 return purges::reporting(config, run(config, cli.command)).await;
             }
             run(config, cli.command).await
@@ -327,6 +345,8 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::ShowNode(args) => Box::pin(commands::node::show(config, args)),
         Command::ListPools(args) => Box::pin(commands::pools::list(config, args)),
         Command::ListGateways(args) => Box::pin(commands::gateway::list(config, args)),
+        Command::ShowPool(args) => Box::pin(commands::pools::show(config, args)),
+        Command::ShowGateway(args) => Box::pin(commands::gateway::show(config, args)),
         Command::SetPortal(args) => Box::pin(commands::portal::run(config, args)),
         Command::RemoveGateway(args) => Box::pin(commands::gateway::remove(config, args)),
         Command::CreateVolume(args) => Box::pin(commands::volume::create(config, args)),
@@ -378,6 +398,10 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::SupportBundle(args) => Box::pin(commands::support::run(config, args)),
         Command::VolumeSession(args) => Box::pin(commands::connect::session(args)),
         Command::Generate(args) => Box::pin(async { commands::generate::run(command(), args) }),
+        Command::Version => Box::pin(async {
+            render::line(command().render_long_version().trim_end());
+            Ok(())
+        }),
     }
 }
 

@@ -1,7 +1,50 @@
 //! Words an error's next step for the command line. No other module turns a [`NextStep`] into
 //! commands and flags.
 
+use std::sync::OnceLock;
+
+use client_admin::admin::Error;
 use proto_cluster::cluster::{NextStep, Objects, RequestSetting, short_id};
+
+/// The command that this process runs.
+static COMMAND: OnceLock<String> = OnceLock::new();
+
+/// Records the command that this process runs, so that no advice sends the user to it.
+pub fn set_command(name: &str) {
+    _ = COMMAND.set(name.to_owned());
+}
+
+/// All advice of an error that ends this process's command.
+pub(crate) fn for_error(error: &Error) -> Option<String> {
+    match COMMAND.get() {
+        Some(command) => after_failure_of(command, error),
+        None => error.advice(words),
+    }
+}
+
+/// An operation does not know its caller, so its advice may name `command` itself. With arguments,
+/// that is another request, and stays.
+fn after_failure_of(command: &str, error: &Error) -> Option<String> {
+    let wording = if command == "status" {
+        words_for_status
+    } else {
+        words
+    };
+    let advice = error.advice(wording)?;
+    Some(advice.replace(&format!("`cluster {command}`"), "this command"))
+}
+
+/// Other commands leave the diagnosis to `status`, which fails only if no member answers it.
+fn words_for_status(step: &NextStep) -> String {
+    const START: &str = "start the nodes and witnesses, and check that this host reaches them";
+    match step {
+        NextStep::CheckQuorum { tried: Some(tried) } => format!("{START} (tried: {tried})"),
+        NextStep::CheckQuorum { tried: None } | NextStep::CheckStatus | NextStep::Retry => {
+            START.into()
+        }
+        other => words(other),
+    }
+}
 
 /// The step in commands and flags.
 pub fn words(step: &NextStep) -> String {
@@ -183,5 +226,32 @@ fn removal(objects: Objects) -> &'static str {
         Objects::ApiTokens => "revoke one first with `cluster revoke-api-token`",
         Objects::JoinTokens => "revoke some with `cluster revoke-token`",
         Objects::Admins => "revoke some with `cluster revoke-admin`",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use client_admin::admin::ErrorKind;
+
+    use super::*;
+
+    fn after(command: &str, step: NextStep) -> String {
+        after_failure_of(command, &ErrorKind::Failed.error("failed").step(step)).unwrap()
+    }
+
+    #[test]
+    fn no_advice_names_the_command_that_failed() {
+        let tried = Some("10.0.0.1:7400".to_owned());
+        let unanswered = NextStep::CheckQuorum { tried };
+        assert!(after("list-volumes", unanswered.clone()).contains("`cluster status`"));
+        assert!(after("status", unanswered.clone()).ends_with("(tried: 10.0.0.1:7400)"));
+        for step in [unanswered, NextStep::Retry, NextStep::CheckStatus] {
+            let advice = after("status", step);
+            assert!(advice.starts_with("start the nodes"), "{advice}");
+        }
+        assert_eq!(
+            after("finish-upgrade", NextStep::FinishUpgrade),
+            "upgrade every member, then run this command"
+        );
     }
 }

@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use client_admin::admin::Error;
 use client_control::control::{ControlClient, ControlConfig, MemberMemory};
 use proto_base::id::ClusterId;
 use proto_cluster::cluster::{ClusterStatus, IqnPrefix};
@@ -152,10 +153,9 @@ impl Cluster {
     /// # Errors
     /// If no member answers, or the answer comes from another cluster.
     pub async fn status(&self, allow_stale: bool) -> Outcome<ClusterStatus> {
-        let status =
-            self.control.status(allow_stale).await.map_err(|error| {
-                Failure::control(&format!("cluster {}", self.config.name), &error)
-            })?;
+        let status = self.control.status(allow_stale).await;
+        let status = status
+            .map_err(|error| Error::of_read(&format!("cluster {}", self.config.name), error))?;
         if status.view.id != self.config.id {
             return Err(Failure::new(format!(
                 "{}: the file is for cluster {}, but the members it lists belong to cluster {} ({})",

@@ -96,7 +96,7 @@ impl Failure {
 
     /// The next step, in commands and flags.
     pub fn advice(&self) -> Option<String> {
-        self.0.advice(crate::advice::words)
+        crate::advice::for_error(&self.0)
     }
 }
 

@@ -81,6 +81,17 @@ pub fn table_of(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) ->
         .join("\n")
 }
 
+/// The description of one object: a title, and a line for each label with its value.
+#[doc(hidden)]
+pub fn fields<'a>(title: &str, fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    let mut lines = vec![title.to_owned()];
+    for (label, value) in fields {
+        let value = proto_base::text::printable(&value);
+        lines.push(format!("  {label:<12} {value}"));
+    }
+    lines.join("\n")
+}
+
 /// Formats the time between two readings of one clock.
 pub fn ago(now_unix_ms: u64, then_unix_ms: u64) -> String {
     span(Duration::from_millis(

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use client_backup::{Access, Key, Location, Past, Repository};
+use client_gateway::gateway::RepositorySettings;
 
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::time;
@@ -105,9 +106,25 @@ impl RepositoryArgs {
 
     /// Opens an existing repository from this process.
     pub async fn open(&self, location: &Location) -> Outcome<Repository> {
-        let access = self.access(location)?;
+        self.open_with(location, &self.access(location)?, None)
+            .await
+    }
+
+    /// Like [`Self::open`], with a gateway's settings. `--key-file` replaces their key.
+    pub async fn open_as_gateway(&self, settings: &RepositorySettings) -> Outcome<Repository> {
+        let (location, key) = settings.parse()?;
+        self.open_with(&location, settings.access(), key).await
+    }
+
+    async fn open_with(
+        &self,
+        location: &Location,
+        access: &Access,
+        default_key: Option<Key>,
+    ) -> Outcome<Repository> {
         let key = self.key_file.as_deref().map(Key::from_file).transpose()?;
-        Ok(Repository::open(location, &access, key.as_ref())
+        let key = key.or(default_key);
+        Ok(Repository::open(location, access, key.as_ref())
             .await?
             .without_sentinels())
     }

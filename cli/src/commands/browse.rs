@@ -10,14 +10,15 @@ use clap::Args;
 use cli_images::browse::{Method, MountPoint, Site, contents, parse_device};
 use cli_images::image::Interrupts;
 use cli_images::nbd::{Scratch, Served, SourceArgs};
+use cli_images::slow::report_if_slow;
 use client_nbd::Listener;
 
 use crate::failure::{Failure, Outcome};
-use crate::render;
+use crate::{render, size};
 
 #[derive(Debug, Args)]
 pub(crate) struct BrowseArgs {
-    /// VOLUME@SNAPSHOT; with --from, VOLUME@ID or VOLUME@latest
+    /// A snapshot as VOLUME@SNAPSHOT, or a backup as REPOSITORY/VOLUME@ID; ID may be `latest`
     name: String,
     /// The mount point: an empty directory, or a new one that is removed at the end
     directory: PathBuf,
@@ -40,7 +41,10 @@ pub(crate) async fn run(config: Option<&Path>, args: BrowseArgs) -> Outcome {
     let name = opened.name;
     let (served, mut ended) = Served::new(opened.source.export(&name), opened.source);
     let failed = |failure: Failure| failure.while_doing(&format!("cannot mount {name}"));
-    let contents = contents(&*served).await.map_err(failed)?;
+    let mounting = format!("mounting {name}");
+    let read = || Some(format!("{} read", size::show(served.read_bytes())));
+    let contents = report_if_slow(&mounting, read, contents(&*served)).await;
+    let contents = contents.map_err(failed)?;
     let mut method = Method::choose(contents, opened.block_bytes, args.file_system, args.isolate)
         .map_err(failed)?;
     let disk = Arc::new(Scratch::over(served.clone())?);
@@ -54,7 +58,8 @@ pub(crate) async fn run(config: Option<&Path>, args: BrowseArgs) -> Outcome {
         .map_err(|error| Failure::path(&socket, "cannot listen", error))?;
     let server = tokio::spawn(listener.serve(disk));
     served.hold().await;
-    let mut outcome = interrupts.during(method.mount(&site)).await.map_err(failed);
+    let mount = report_if_slow(&mounting, read, method.mount(&site));
+    let mut outcome = interrupts.during(mount).await.map_err(failed);
     if outcome.is_ok() {
         render::line(site.point().display());
         render::aside(format!(

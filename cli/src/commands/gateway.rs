@@ -1,4 +1,4 @@
-//! `cluster gateway`, `list-gateways` and `remove-gateway`.
+//! `cluster gateway`, `list-gateways`, `show-gateway` and `remove-gateway`.
 
 use std::path::{Path, PathBuf};
 
@@ -6,9 +6,11 @@ use clap::Args;
 use cli_daemon::config_file::read_config;
 use cli_daemon::shutdown::{Daemon, HostShutdown};
 use client_gateway::gateway::{GatewayConfig, GatewayError, Observer};
+use proto_cluster::cluster::{ObjectKind, Refused};
 use proto_tls::tls::Tls;
 use serde_json::json;
 
+use crate::commands::repeat::IfExists;
 use crate::config::Cluster;
 use crate::daemon::{DaemonArgs, StopSignals, become_io_flusher, end_on_panic, open_many_files};
 use crate::failure::{Failure, Outcome};
@@ -28,6 +30,17 @@ pub struct ListArgs {
 pub struct RemoveArgs {
     /// The gateway's name
     name: String,
+    #[command(flatten)]
+    if_exists: IfExists,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShowArgs {
+    /// The gateway's name
+    name: String,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
 }
 
 /// Makes glibc return large blocks to the kernel.
@@ -145,13 +158,56 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     Ok(())
 }
 
+pub(crate) async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
+    let name = &args.name;
+    let mut status = Cluster::find(config)?.status(true).await?;
+    let Some(at) = status.view.gateways.iter().position(|it| it.name == *name) else {
+        return Err(Refused::not_found(ObjectKind::Gateway, name).into());
+    };
+    let mut volumes = Vec::new();
+    for volume in status
+        .view
+        .volumes
+        .iter()
+        .filter(|it| it.is_served_by(name))
+    {
+        let role = if volume.partner() == Some(name) {
+            "partner"
+        } else {
+            "owner"
+        };
+        let protocol = volume.protocol().to_string();
+        let session = status::owner_words(&status, volume);
+        volumes.push([volume.name.clone(), role.to_owned(), protocol, session]);
+    }
+    if args.json {
+        let mut value = status::as_json(&status)["gateways"][at].take();
+        value["stale"] = json!(status.stale);
+        value["volumes"] = volumes
+            .iter()
+            .map(|[volume, role, ..]| json!({"name": volume, "role": role}))
+            .collect();
+        render::json(&value);
+        return Ok(());
+    }
+    render::warn_stale(status.stale);
+    status.view.gateways.retain(|it| it.name == *name);
+    render::line(status::gateway_table(&status));
+    let header = ["VOLUME", "ROLE", "PROTOCOL", "SESSION"];
+    render::line(format!("\n{}", render::table(header, volumes)));
+    Ok(())
+}
+
 /// `cluster remove-gateway`.
 ///
 /// # Errors
 /// If the gateway is up, still exports a volume, or is unknown.
 pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
     let name = &args.name;
-    Cluster::find(config)?.admin().remove_gateway(name).await?;
+    let admin = Cluster::find(config)?.admin();
+    let Some(()) = args.if_exists.found(admin.remove_gateway(name).await)? else {
+        return Ok(());
+    };
     render::line(format!("{name} was removed"));
     render::result(&json!({"removed": name}));
     Ok(())

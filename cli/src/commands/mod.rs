@@ -31,6 +31,7 @@ pub(crate) mod pools;
 #[doc(hidden)]
 pub mod portal;
 pub mod recovery;
+mod repeat;
 pub mod security;
 pub(crate) mod serve_nbd;
 pub(crate) mod share_agent;

@@ -20,8 +20,8 @@ use crate::render;
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("address").required(true)))]
 pub(crate) struct ServeArgs {
-    /// VOLUME@SNAPSHOT, which is served read-only while the volume stays in use, or a volume that
-    /// is not exported; with --from, VOLUME@ID or VOLUME@latest
+    /// VOLUME@SNAPSHOT, which is served read-only while the volume stays in use, a backup as
+    /// REPOSITORY/VOLUME@ID, or a volume that is not exported
     name: String,
     /// Listen on this Unix socket, to which only this user may connect
     #[arg(long, value_name = "PATH", group = "address")]

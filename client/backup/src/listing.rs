@@ -64,6 +64,26 @@ impl Repository {
         })
     }
 
+    /// Like [`Listing::find`], but `VOLUME@ID` reads only the marker of that backup. Only the
+    /// markers say which volumes they hold, so `VOLUME@latest` reads them all.
+    ///
+    /// # Errors
+    /// Those of [`Listing::find`], and those of the store.
+    #[doc(hidden)]
+    pub fn find<'a>(&'a self, name: &'a str) -> Reply<'a, (Arc<Backup>, usize)> {
+        Box::pin(async move {
+            let mut names = self.marker_names(Proof::Unneeded, &[]).await?;
+            if let Some((_, id)) = name.rsplit_once('@')
+                && id != "latest"
+            {
+                names.retain(|(_, name)| {
+                    matches!(name, Name::Marker(it) | Name::Tombstone(it) if it.matches(id))
+                });
+            }
+            self.read_listing(names).await?.find(name)
+        })
+    }
+
     /// The markers, tombstones and claims of every cluster.
     pub(crate) async fn marker_names(
         &self,

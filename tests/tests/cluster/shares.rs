@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::snapshots::{run, run_json};
+use crate::snapshots::{refused, run, run_json};
 use crate::support::*;
 
 const CREATE: &str = "create-share media --size 64MiB --replicas 1 --floating-ip none --gateway gateway-1 --gateway gateway-2";
@@ -198,6 +198,62 @@ fn wait_state(cluster: &TestCluster, state: &str) -> Value {
 
 fn block(fill: u8) -> Bytes {
     vec![fill; 4096].into()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_share_is_created_shown_and_deleted_by_commands_that_may_be_repeated() {
+    let (cluster, first, _second) = cluster_with_agents().await;
+    let create = CREATE.replace(
+        "--gateway gateway-2",
+        "--no-ha --allow 10.0.0.0/24 --if-not-exists",
+    );
+    run_during(&cluster, &create, async {
+        first.announce("mount", None);
+        first.serve();
+    })
+    .await;
+    let existing = create.replace("--size 64MiB --replicas 1", "--existing");
+    for line in [&create, &existing] {
+        assert_eq!(run_json(&cluster, line)["created"], false);
+        for (other, words) in [
+            (
+                line.replace("10.0.0.0", "10.0.1.0"),
+                "with other parameters",
+            ),
+            (format!("{line} --trust-root"), "root squashed, not"),
+            (line.replace(" --no-ha", ""), "only one gateway"),
+        ] {
+            refused(&cluster, &other, "already-exists", words);
+        }
+    }
+    refused(
+        &cluster,
+        &create.replace("64MiB", "128MiB"),
+        "already-exists",
+        "the size is",
+    );
+
+    says(
+        &run(&cluster, "show-share media"),
+        &["served", "10.0.0.0/24", "mount -t nfs4"],
+    );
+    let mut shown = listed(&cluster);
+    shown["stale"] = json!(false);
+    assert_eq!(run_json(&cluster, "show-share media"), shown);
+
+    refused(
+        &cluster,
+        "delete-share media --yes --if-exists",
+        "in-use",
+        "media",
+    );
+    first.report.send_replace(ShareReport::default());
+    wait_for("the clients to leave", || {
+        listed(&cluster)["clients"].is_null().then_some(())
+    });
+    let delete = "delete-share media --yes --if-exists";
+    assert_eq!(run_json(&cluster, delete)["deleted"], "media");
+    assert_eq!(run_json(&cluster, delete)["absent"], true);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

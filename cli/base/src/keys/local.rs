@@ -241,6 +241,16 @@ impl LocalGateways {
         .await
     }
 
+    /// The gateways that keep settings for the repository whose name was given to [`Self::find`],
+    /// with those settings. Blocks.
+    pub fn repository_settings(&self, location: &str) -> Vec<(&str, RepositorySettings)> {
+        let stored = self.gateways.iter().filter_map(|(place, reply)| {
+            let settings = RepositorySettings::stored(&place.dir, &self.volume, location)?;
+            Some((reply.gateway.as_str(), settings))
+        });
+        stored.collect()
+    }
+
     /// Has each gateway open the repository whose name was given to [`Self::find`]. Returns the id
     /// of its key.
     pub async fn add_repository(

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use client_block::allocation::Allocation;
@@ -45,6 +46,7 @@ pub struct Served {
     export: Export,
     source: Source,
     ended: mpsc::Sender<Error>,
+    read_bytes: AtomicU64,
 }
 
 impl Served {
@@ -56,9 +58,21 @@ impl Served {
                 export,
                 source,
                 ended,
+                read_bytes: AtomicU64::new(0),
             }),
             receiver,
         )
+    }
+
+    /// The bytes that clients have read from a snapshot or a backup.
+    pub fn read_bytes(&self) -> u64 {
+        self.read_bytes.load(Ordering::Relaxed)
+    }
+
+    fn count(&self, data: Bytes) -> Vec<Bytes> {
+        self.read_bytes
+            .fetch_add(data.len() as u64, Ordering::Relaxed);
+        vec![data]
     }
 
     /// Runs the server on the volume's own thread, so that a request crosses no thread. Returns why
@@ -124,9 +138,9 @@ impl Disk for Served {
                 (Source::Snapshot { handle, .. }, BlockRequest::Read { offset, len }) => handle
                     .read(offset, len as usize)
                     .await
-                    .map(|data| vec![data]),
+                    .map(|data| self.count(data)),
                 (Source::Backup(backup), BlockRequest::Read { offset, len }) => {
-                    return Ok(vec![backup.read(offset, len).await?]);
+                    return Ok(self.count(backup.read(offset, len).await?));
                 }
                 (_, BlockRequest::Flush) => Ok(Vec::new()),
                 _ => unreachable!("a read-only export refuses changes"),

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use clap::Args;
 use cli_base::repository::RepositoryArgs;
 use client_admin::admin::SnapshotName;
-use client_backup::Location;
 use client_engine::crypt::VolumeKey;
 use client_session::api::{Client, Error};
 use proto_cluster::cluster::{EncryptionOptions, VolumeInfo};
 
 use super::backup::BackupDisk;
 use super::disk::Source;
+use crate::backup::{NamedBackup, name_of};
 use crate::config::Cluster;
 use crate::download::{Download, VolumeSecretArgs};
 use crate::failure::{ErrorKind, Failure, Outcome};
@@ -21,14 +21,15 @@ use crate::render;
 use crate::volume::find;
 
 const KEY_FILE_HELP: &str =
-    "With --from, the repository's key; otherwise the same as --volume-key-file";
+    "For a backup, the repository's key; otherwise the same as --volume-key-file";
 
 #[derive(Debug, Args)]
 #[group(skip)]
 #[command(mut_arg("key_file", |arg| arg.help(KEY_FILE_HELP)))]
 pub struct SourceArgs {
-    /// Read a backup in this repository, s3://BUCKET/PREFIX or a directory; no cluster is needed
-    #[arg(long, value_name = "LOCATION")]
+    /// Read the backup VOLUME@ID in this repository: its name, or with no cluster running,
+    /// s3://BUCKET/PREFIX or a directory
+    #[arg(long, value_name = "REPOSITORY")]
     from: Option<String>,
     #[command(flatten)]
     secret: VolumeSecretArgs,
@@ -51,10 +52,7 @@ pub enum Origin {
         subject: Subject,
         secret: SecretArgs,
     },
-    Repository {
-        location: Location,
-        backup: String,
-    },
+    Repository(NamedBackup),
 }
 
 pub struct Opened {
@@ -73,21 +71,19 @@ impl SourceArgs {
         name: &str,
         changes_since: Option<&str>,
     ) -> Outcome<Origin> {
-        if let Some(from) = &self.from {
-            if !name.contains('@') {
-                return Err(
-                    Failure::usage("a backup is written VOLUME@ID or VOLUME@latest")
-                        .next("`cluster list-backups LOCATION` lists them"),
-                );
+        if self.from.is_some() || name.contains('/') && name.contains('@') {
+            if changes_since.is_some() {
+                return Err(Failure::usage(
+                    "--changes-since compares two snapshots, and no backups",
+                ));
             }
-            return Ok(Origin::Repository {
-                location: self.repository.location(from)?,
-                backup: name.into(),
-            });
+            let backup = NamedBackup::parse(config, name, self.from.as_deref(), &self.repository)?;
+            return Ok(Origin::Repository(backup));
         }
-        if self.repository.has_store_options() || name.contains('/') && name.contains('@') {
-            return Err(Failure::usage("a backup needs the location of its repository")
-                .next("write VOLUME@ID --from LOCATION; `cluster list-repositories` shows the locations"));
+        if self.repository.has_store_options() {
+            return Err(Failure::usage("a backup needs its repository").next(
+                "write REPOSITORY/VOLUME@ID; `cluster list-repositories` lists the repositories",
+            ));
         }
         Ok(Origin::Cluster {
             subject: Subject::parse(name, changes_since)?,
@@ -96,12 +92,17 @@ impl SourceArgs {
         })
     }
 
-    /// Without a repository, `--key-file` and `--key-command` supply the volume's secret.
-    fn secret_in_cluster(&self) -> Outcome<SecretArgs> {
+    fn volume_secret(&self) -> SecretArgs {
         let mut secret = self.secret.to_secret();
         if let Some(command) = &self.key_command {
             secret.key_command = Some(command.clone());
         }
+        secret
+    }
+
+    /// Without a repository, `--key-file` supplies the volume's secret.
+    fn secret_in_cluster(&self) -> Outcome<SecretArgs> {
+        let mut secret = self.volume_secret();
         if let Some(file) = &self.repository.key_file {
             if secret.is_given() {
                 return Err(Failure::usage(
@@ -116,7 +117,7 @@ impl SourceArgs {
 
     pub async fn open(&self, origin: &Origin) -> Outcome<Opened> {
         match origin {
-            Origin::Repository { location, backup } => self.open_backup(location, backup).await,
+            Origin::Repository(backup) => self.open_backup(backup).await,
             Origin::Cluster {
                 cluster,
                 subject,
@@ -133,14 +134,11 @@ impl SourceArgs {
         }
     }
 
-    async fn open_backup(&self, location: &Location, wanted: &str) -> Outcome<Opened> {
-        let repository = self.repository.open(location).await?;
-        let (backup, position) = repository.list().await?.find(wanted)?;
-        let reader = repository
-            .reader(backup.cluster, backup.id, position, None)
-            .await?;
-        let name = backup.name(position);
-        let record = &backup.volumes[position];
+    async fn open_backup(&self, backup: &NamedBackup) -> Outcome<Opened> {
+        let (repository, reader) = backup.open(&self.repository, None).await?;
+        let wanted = backup.name.as_str();
+        let name = name_of(&reader);
+        let record = reader.record().clone();
         if name != wanted {
             let taken = proto_cluster::wall_clock::utc(record.snapshot.unix_ms);
             render::aside(format!("{wanted} is {name}, taken at {taken}"));
@@ -149,7 +147,7 @@ impl SourceArgs {
         let key = key(
             &record.spec.name,
             &options.encryption,
-            &self.secret.to_secret(),
+            &self.volume_secret(),
         )
         .await
         .map_err(|failure| self.secret.advise(failure))?;
@@ -179,7 +177,7 @@ impl Origin {
     pub fn changes_since(&self) -> Option<String> {
         match self {
             Self::Cluster { subject, .. } => subject.old.clone(),
-            Self::Repository { .. } => None,
+            Self::Repository(_) => None,
         }
     }
 }

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use proto_cluster::cluster::*;
 use serde_json::json;
 
+use crate::commands::repeat::IfExists;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::render;
@@ -54,6 +55,8 @@ pub struct RevokeArgs {
     /// The entry's initiator name
     #[arg(value_name = "IQN|NQN", value_parser = initiator_name)]
     initiator: String,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 fn network(text: &str) -> Result<IpNet, String> {
@@ -174,15 +177,17 @@ pub(super) async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
     let RevokeArgs {
         volume: name,
         initiator,
+        if_exists,
     } = args;
-    let AccessChange {
+    let admin = Cluster::find(config)?.admin();
+    let Some(AccessChange {
         after,
         remote_owner,
         ..
-    } = Cluster::find(config)?
-        .admin()
-        .revoke_initiator(&name, &initiator)
-        .await?;
+    }) = if_exists.found(admin.revoke_initiator(&name, &initiator).await)?
+    else {
+        return Ok(());
+    };
     render::result(&json!({"volume": name, "access": access::json(&after)}));
     let removed = format!("removed {initiator} from the access list of volume {name}");
     if let Some(gateway) = remote_owner {

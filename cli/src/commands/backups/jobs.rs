@@ -1,8 +1,9 @@
 //! `cluster backup-volume`, `verify-backup`, `lock-backup`, `delete-backup` and `prune-repository`.
 
 use clap::Args;
+use cli_base::backup_list::BackupRow;
 use cli_base::time;
-use client_admin::admin::{Admin, BackupName, BackupVolumes};
+use client_admin::admin::{self, Admin, BackupName, BackupVolumes};
 use client_backup::PrunePlan;
 use proto_base::text::printable;
 use proto_cluster::cluster::{BackupJob, short_id};
@@ -10,6 +11,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::commands::job_limit;
+use crate::commands::repeat::IfExists;
 use crate::failure::{ErrorKind, Outcome};
 use crate::{render, size};
 
@@ -76,6 +78,8 @@ pub(crate) struct DeleteArgs {
     /// Return at once; `cluster list-jobs` shows the progress
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 #[derive(Debug, Args)]
@@ -242,15 +246,56 @@ fn show_plan(repository: &str, plan: &PrunePlan) {
     ));
 }
 
+/// Applies `--if-exists`. A lookup also fails with `not-found` if the repository is unknown or not
+/// mounted, so only a listing proves that the backup is absent.
+async fn found<T>(
+    admin: &Admin,
+    args: &DeleteArgs,
+    result: admin::Result<T>,
+) -> Outcome<Option<T>> {
+    if let Err(error) = &result
+        && error.kind == ErrorKind::NotFound
+        && args.if_exists.is_given()
+        && may_exist(admin, &args.backup).await?
+    {
+        return Err(error.clone().into());
+    }
+    args.if_exists.found(result)
+}
+
+/// Whether a backup or a running job has this id, or for `latest`, may be of this volume.
+async fn may_exist(admin: &Admin, name: &BackupName) -> Outcome<bool> {
+    // The job comes first, because it ends after it has published its backup.
+    let view = admin.status().await?.view;
+    let list = admin.list_backups(&name.repository).await?;
+    let (volume, id) = name.name.split_once('@').unwrap_or_default();
+    if id == "latest" {
+        let backups = BackupRow::all(&list, &[volume.to_owned()], &view, &name.repository);
+        return Ok(!backups.is_empty() || !list.unreadable.is_empty());
+    }
+    let digits = id.replace('-', "").to_ascii_lowercase();
+    let backups = list
+        .backups
+        .iter()
+        .map(|it| &it.backup)
+        .chain(&list.unreadable);
+    let jobs = view.backups.active_jobs().map(|job| job.id);
+    let mut ids = backups.map(|it| it.id).chain(jobs);
+    Ok(ids.any(|id| id.simple().to_string().starts_with(&digits)))
+}
+
 pub(super) async fn delete(admin: &Admin, args: DeleteArgs) -> Outcome {
     if args.dry_run {
-        show_plan(
-            &args.backup.repository,
-            &admin.plan_backup_deletion(&args.backup, args.force).await?,
-        );
+        let plan = admin.plan_backup_deletion(&args.backup, args.force).await;
+        if let Some(plan) = found(admin, &args, plan).await? {
+            show_plan(&args.backup.repository, &plan);
+        }
         return Ok(());
     }
-    let id = admin.delete_backup(&args.backup, args.force).await?;
+    let started = admin.delete_backup(&args.backup, args.force).await;
+    let Some(id) = found(admin, &args, started).await? else {
+        return Ok(());
+    };
     let result = json!({"repository": args.backup.repository, "backup": args.backup.name});
     if let Some(job) = watch(admin, id, args.no_wait, result).await? {
         let freed = size::show(job.progress.transferred_bytes);

@@ -1,4 +1,4 @@
-//! `cluster list-backups`.
+//! `cluster list-backups` and `show-backup`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,6 +7,7 @@ use clap::Args;
 use cli_base::backup_list::BackupRow;
 use cli_base::repository::RepositoryArgs;
 use cli_base::time;
+use client_admin::admin::{Admin, BackupName};
 use proto_base::text::printable;
 use proto_cluster::cluster::{BackupList, ClusterView, short_id};
 use serde_json::json;
@@ -30,10 +31,21 @@ pub(crate) struct ListArgs {
     access: RepositoryArgs,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct ShowArgs {
+    /// The backup; ID may be `latest`
+    #[arg(value_name = "REPOSITORY/VOLUME@ID")]
+    backup: BackupName,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
 pub(super) async fn run(config: Option<&Path>, args: ListArgs) -> Outcome {
     let mut view = ClusterView::default();
     let mut deleted = 0;
-    let list = if args.repository.contains('/') {
+    let is_location = args.repository.contains('/');
+    let list = if is_location {
         let opened = args
             .access
             .open(&args.access.location(&args.repository)?)
@@ -73,7 +85,15 @@ pub(super) async fn run(config: Option<&Path>, args: ListArgs) -> Outcome {
         "VOLUME ID",
         "NOTES",
     ];
-    render::line(render::table(header, backups.iter().map(row)));
+    let prefix = if is_location {
+        String::new()
+    } else {
+        format!("{}/", args.repository)
+    };
+    render::line(render::table(
+        header,
+        backups.iter().map(|it| row(&prefix, it)),
+    ));
     // A volume is called by the name in its last backup.
     let proven: BTreeMap<&String, (&String, u64)> = backups
         .iter()
@@ -104,7 +124,36 @@ pub(super) async fn run(config: Option<&Path>, args: ListArgs) -> Outcome {
     Ok(())
 }
 
-fn row(listed: &BackupRow) -> [String; 7] {
+pub(super) async fn show(admin: &Admin, args: ShowArgs) -> Outcome {
+    let repository = &args.backup.repository;
+    let found = admin.find_own_backup(&args.backup).await?;
+    let list = BackupList {
+        backups: vec![found],
+        ..admin.list_backups(repository).await?
+    };
+    let listed = BackupRow::all(&list, &[], &admin.status().await?.view, repository).remove(0);
+    if args.json {
+        render::json(&listed);
+        return Ok(());
+    }
+    let [name, taken, size, added, _, _, notes] = row(&format!("{repository}/"), &listed);
+    let mut fields = vec![
+        ("snapshot", listed.backup.snapshot),
+        ("taken", taken),
+        ("size", size),
+        ("added", added),
+        ("cluster", listed.backup.cluster),
+        ("volume id", listed.volume_id),
+    ];
+    if !notes.is_empty() {
+        fields.push(("notes", notes));
+    }
+    render::line(render::fields(&format!("backup {name}"), fields));
+    Ok(())
+}
+
+/// `prefix` comes before `VOLUME@ID`.
+fn row(prefix: &str, listed: &BackupRow) -> [String; 7] {
     let backup = &listed.backup;
     let flags = [
         (listed.damaged, "DAMAGED"),
@@ -126,7 +175,7 @@ fn row(listed: &BackupRow) -> [String; 7] {
         notes.push(format!("group of {}", backup.group_size));
     }
     [
-        backup.name.clone(),
+        format!("{prefix}{}", backup.name),
         time::show(backup.unix_ms),
         size::show(backup.size_bytes),
         size::show(backup.added_bytes),

@@ -22,6 +22,8 @@ pub(crate) enum Verb {
     AddRepository(Box<repositories::AddArgs>),
     /// List backup repositories
     ListRepositories(repositories::ListArgs),
+    /// Show one repository: its verification, and each volume's last backup
+    ShowRepository(repositories::ShowArgs),
     /// Change a repository's location, after comparing the copy with the original
     MoveRepository(Box<repositories::MoveArgs>),
     /// Forget a repository; its backups stay in the store
@@ -30,6 +32,8 @@ pub(crate) enum Verb {
     BackupVolume(jobs::BackupArgs),
     /// List the backups in a repository
     ListBackups(Box<list::ListArgs>),
+    /// Show one backup: its origin, its size and its lock
+    ShowBackup(list::ShowArgs),
     /// Create a volume from a backup, and export it
     RestoreVolume(restore::RestoreArgs),
     /// Download and check a backup; exit 1 if it is damaged
@@ -59,10 +63,12 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     match verb {
         Verb::AddRepository(args) => repositories::add(&cluster()?, *args).await,
         Verb::ListRepositories(args) => repositories::list(&cluster()?.admin(), args).await,
+        Verb::ShowRepository(args) => repositories::show(&cluster()?.admin(), args).await,
         Verb::MoveRepository(args) => repositories::relocate(&cluster()?, *args).await,
         Verb::RemoveRepository(args) => repositories::remove(&cluster()?.admin(), args).await,
         Verb::BackupVolume(args) => jobs::backup(&cluster()?.admin(), args).await,
         Verb::ListBackups(args) => list::run(config, *args).await,
+        Verb::ShowBackup(args) => list::show(&cluster()?.admin(), args).await,
         Verb::RestoreVolume(args) => restore::run(&cluster()?, args).await,
         Verb::VerifyBackup(args) => jobs::verify(&cluster()?.admin(), args).await,
         Verb::VerifyRepository(args) => verification::verify(&cluster()?.admin(), args).await,

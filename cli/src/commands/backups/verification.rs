@@ -102,16 +102,20 @@ pub(super) async fn set(admin: &Admin, args: SetArgs) -> Outcome {
         admin.set_verification(name, plan).await?;
     }
     render::result(&json!({"repository": name, "verification": plan}));
+    render::line(format!("verification of {name}: {}", plan_words(&plan)));
+    Ok(())
+}
+
+pub(super) fn plan_words(plan: &VerificationPlan) -> String {
     let words = |ms: Option<u64>| match ms {
         Some(ms) => format!("every {}", render::span(Duration::from_millis(ms))),
         None => "never".to_owned(),
     };
-    render::line(format!(
-        "verification of {name}: structure {}; all data {}; restore drills {}; at most {}/s",
+    format!(
+        "structure {}; all data {}; restore drills {}; at most {}/s",
         words(plan.every_ms),
         words(plan.every_ms.and(plan.read_all_every_ms)),
         words(plan.drill_every_ms),
         size::show(plan.limit)
-    ));
-    Ok(())
+    )
 }

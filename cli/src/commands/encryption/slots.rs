@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use client_admin::admin::{free_key_slot, remaining_key_slots};
-use proto_cluster::cluster::VolumeInfo;
+use client_admin::admin::{Differences, free_key_slot, remaining_key_slots};
+use client_engine::crypt::{KeyError, Secret, VolumeKey};
+use proto_cluster::cluster::{EncryptionOptions, KdfCost, VolumeInfo};
 use serde_json::json;
 
+use crate::commands::repeat::{self, IfExists};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::keys::{self, CostArgs, LocalGateways, SecretArgs};
@@ -30,6 +32,9 @@ pub struct AddArgs {
     new_passphrase_file: Option<PathBuf>,
     #[command(flatten)]
     cost: CostArgs,
+    /// Succeed if the new secret already opens a slot with the same parameters
+    #[arg(long)]
+    if_not_exists: bool,
 }
 
 #[derive(Debug, Args)]
@@ -40,6 +45,8 @@ pub struct RemoveArgs {
     slot: u32,
     #[command(flatten)]
     remaining: SecretArgs,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 #[derive(Debug, Args)]
@@ -82,7 +89,9 @@ pub async fn add(config: Option<&Path>, args: AddArgs) -> Outcome {
     let name = &args.name;
     let volume = encrypted_volume(&cluster, name, Freshness::Current).await?;
     // Refuse what can be foreseen before the user types a passphrase.
-    free_key_slot(&volume)?;
+    if !args.if_not_exists {
+        free_key_slot(&volume)?;
+    }
     let key = keys::open(name, &volume.options.encryption, &args.existing)
         .await?
         .key;
@@ -101,28 +110,66 @@ pub async fn add(config: Option<&Path>, args: AddArgs) -> Outcome {
     })?;
     let kind = secret.kind();
     let cost = args.cost.cost(&secret);
+    if args.if_not_exists
+        && let Some(number) = existing_slot(&volume, &secret, cost)?
+    {
+        repeat::note_existing(&format!("key slot {number} of volume {name}"));
+        render::result(&json!({"volume": name, "slot": number, "created": false}));
+        return Ok(());
+    }
     let number = cluster.admin().add_key(&volume, key, secret, cost).await?;
-    render::result(&json!({"volume": name, "slot": number}));
+    render::result(&json!({"volume": name, "slot": number, "created": true}));
     render::line(format!("volume {name}: added key slot {number} ({kind})"));
     Ok(())
+}
+
+/// The slot that `secret` opens at this cost. Refuses if it opens only slots with another cost.
+fn existing_slot(volume: &VolumeInfo, secret: &Secret, cost: KdfCost) -> Outcome<Option<u32>> {
+    let all = &volume.options.encryption;
+    let mut slots = all.slots.clone();
+    slots.sort_by_key(|slot| slot.cost != cost);
+    for slot in slots {
+        let (number, found) = (slot.number, slot.cost);
+        let only = EncryptionOptions {
+            slots: vec![slot],
+            ..all.clone()
+        };
+        match VolumeKey::recover(&only, secret) {
+            Ok(_) => {}
+            Err(KeyError::Wrong(_)) => continue,
+            Err(error) => return Err(error.into()),
+        }
+        let memory = |it: KdfCost| size::show_exactly(u64::from(it.memory_kib) << 10);
+        let mut differences = Differences::default();
+        differences.compare("--kdf-memory", memory(found), memory(cost));
+        differences.compare("--kdf-passes", found.passes, cost.passes);
+        let object = format!("key slot {number} of volume {}", volume.name);
+        differences.refuse(&object).map_err(|error| {
+            error.next("give the same parameters, or leave out --if-not-exists to add another slot")
+        })?;
+        return Ok(Some(number));
+    }
+    Ok(None)
 }
 
 pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let name = &args.name;
     let number = args.slot;
-    let volume = encrypted_volume(&cluster, name, Freshness::Current).await?;
-    let opened = keys::open(
-        name,
-        &remaining_key_slots(&volume, number)?,
-        &args.remaining,
-    )
-    .await
-    .map_err(|failure| {
-        failure.while_doing(&format!(
-            "removing slot {number} needs the secret of a slot that remains"
-        ))
-    })?;
+    let volume = encrypted_volume(&cluster, name, Freshness::Current).await;
+    let Some(volume) = args.if_exists.found(volume)? else {
+        return Ok(());
+    };
+    let Some(remaining) = args.if_exists.found(remaining_key_slots(&volume, number))? else {
+        return Ok(());
+    };
+    let opened = keys::open(name, &remaining, &args.remaining)
+        .await
+        .map_err(|failure| {
+            failure.while_doing(&format!(
+                "removing slot {number} needs the secret of a slot that remains"
+            ))
+        })?;
     cluster
         .admin()
         .remove_key(&volume, number, &opened.key)

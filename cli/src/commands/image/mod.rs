@@ -17,7 +17,7 @@ pub enum Verb {
     ImportImage(Box<import::ImportArgs>),
     /// Copy a volume or a snapshot to a raw, sparse image or to a LUKS image
     ExportImage(export::ExportArgs),
-    /// Copy a backup to a raw, sparse image or to a LUKS image, with no cluster running
+    /// Copy a backup to a raw, sparse image or to a LUKS image, even with no cluster running
     #[doc(hidden)]
     ReadBackup(Box<read_backup::ReadBackupArgs>),
 }
@@ -27,6 +27,6 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     match verb {
         Verb::ImportImage(args) => import::run(config, *args).await,
         Verb::ExportImage(args) => export::run(config, args).await,
-        Verb::ReadBackup(args) => read_backup::run(*args).await,
+        Verb::ReadBackup(args) => read_backup::run(config, *args).await,
     }
 }

@@ -1,9 +1,10 @@
-//! `cluster read-backup`. It needs no cluster, and never writes to the repository.
+//! `cluster read-backup`. It works without a cluster, and never writes to the repository.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cli_base::repository::RepositoryArgs;
+use cli_images::backup::{NamedBackup, name_of};
 use cli_images::copy::copy;
 use cli_images::download::{Download, VolumeSecretArgs};
 use cli_images::image::{Destination, Interrupts, LuksArgs};
@@ -12,13 +13,19 @@ use crate::commands::job_limit;
 use crate::failure::Outcome;
 
 #[derive(Debug, Args)]
+#[command(override_usage = "cluster read-backup [OPTIONS] <BACKUP> <FILE>
+       cluster read-backup [OPTIONS] <REPOSITORY> <VOLUME@ID> <FILE>")]
 pub struct ReadBackupArgs {
-    /// The repository: s3://BUCKET/PREFIX or a directory
-    location: String,
-    /// The backup, as VOLUME@ID or VOLUME@latest; `cluster list-backups LOCATION` lists them
-    backup: String,
+    /// The backup, as REPOSITORY/VOLUME@ID; ID may be `latest`. REPOSITORY is a name, or with no
+    /// cluster running, s3://BUCKET/PREFIX or a directory
+    #[arg(value_name = "BACKUP")]
+    first: String,
     /// The image to create; - is standard output
-    file: PathBuf,
+    #[arg(value_name = "FILE")]
+    second: PathBuf,
+    /// The image, if the repository is an argument of its own.
+    #[arg(hide = true, value_name = "FILE")]
+    third: Option<PathBuf>,
     /// Most bytes per second to download, such as 50MiB
     #[arg(long, value_name = "RATE", value_parser = job_limit::parse)]
     limit: Option<u64>,
@@ -30,21 +37,18 @@ pub struct ReadBackupArgs {
     repository: RepositoryArgs,
 }
 
-pub(super) async fn run(args: ReadBackupArgs) -> Outcome {
-    let location = args.repository.location(&args.location)?;
-    let mut destination = Destination::check(&args.file)?.of_backup();
-    let repository = args
-        .repository
-        .open(&location)
-        .await?
-        .with_limit(args.limit);
-    let (backup, position) = repository.list().await?.find(&args.backup)?;
-    let reader = repository
-        .reader(backup.cluster, backup.id, position, None)
-        .await?;
-    let name = backup.name(position);
+pub(super) async fn run(config: Option<&Path>, args: ReadBackupArgs) -> Outcome {
+    let second = args.second.to_string_lossy();
+    let (name, from, file) = match &args.third {
+        Some(file) => (&*second, Some(args.first.as_str()), file),
+        None => (args.first.as_str(), None, &args.second),
+    };
+    let backup = NamedBackup::parse(config, name, from, &args.repository)?;
+    let mut destination = Destination::check(file)?.of_backup();
+    let (_, reader) = backup.open(&args.repository, args.limit).await?;
+    let name = name_of(&reader);
     let size = reader.size();
-    let spec = &backup.volumes[position].spec;
+    let spec = reader.record().spec.clone();
     let secret = args.secret.to_secret();
     let (key, luks) = args
         .luks

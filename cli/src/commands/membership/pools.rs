@@ -1,11 +1,16 @@
 //! `cluster add-pool`, `set-pool` and `remove-pool`.
 
+use std::path::Path;
+
 use clap::Args;
 use cli_daemon::local_members;
-use client_admin::admin::{AddPool, AddedPool, Admin, state};
-use proto_cluster::cluster::{Place, PoolClass, PoolSettings, Role};
+use client_admin::admin::{AddPool, AddedPool, Admin, Change, Differences, Result, state};
+use futures::FutureExt;
+use proto_base::pool::LVM_KIND;
+use proto_cluster::cluster::{Place, Pool, PoolClass, PoolSettings, Role};
 use serde_json::json;
 
+use crate::commands::repeat::{self, IfExists, or_none};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::{render, size};
@@ -37,6 +42,9 @@ pub struct AddArgs {
     /// The kind of its disks: nvme, ssd or hdd; auto detects it
     #[arg(long, default_value_t)]
     class: PoolClass,
+    /// Succeed if the node already has this pool with the same parameters
+    #[arg(long)]
+    if_not_exists: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -66,6 +74,8 @@ pub struct RemoveArgs {
     /// The pool's name, as `cluster show-node` prints it; for a volume group, without a disk's
     /// number
     pool: String,
+    #[command(flatten)]
+    if_exists: IfExists,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -144,25 +154,104 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
         name: args.name,
         settings,
     };
+    let admin = cluster.admin();
+    let mut added = None;
+    let create = async {
+        added = Some(admin.add_pool_of_class(request.clone(), args.class).await?);
+        Ok(())
+    };
+    let find_existing = || existing(&admin, &request, args.class).boxed();
+    let existing = repeat::create(args.if_not_exists, find_existing, create).await?;
+    let created = existing.is_none();
     let AddedPool {
         name,
         capacity_bytes,
         parts,
-    } = cluster
-        .admin()
-        .add_pool_of_class(request, args.class)
-        .await?;
+    } = existing.or(added).expect("the pool was found or added");
+    if !created {
+        repeat::note_existing(&format!("pool {name} of {node}"));
+    }
     if args.json {
         render::json(
-            &json!({"node": node, "name": name, "capacity": capacity_bytes, "pools": parts}),
+            &json!({"node": node, "name": name, "capacity": capacity_bytes, "pools": parts, "created": created}),
         );
-    } else {
+    } else if created {
         render::line(format!(
             "pool {name} of {node} is ready, with {}",
             size::show(capacity_bytes)
         ));
     }
     Ok(())
+}
+
+/// The pool that has the request's name or its location, once its node has reported it.
+async fn existing(admin: &Admin, request: &AddPool, class: PoolClass) -> Result<Option<AddedPool>> {
+    let wanted = &request.settings;
+    let view = admin.status().await?.view;
+    let node = state::member(&view, &request.node)?.id;
+    let changes = view.membership.pool_changes.iter();
+    let added = changes.filter(|it| it.node == node).filter_map(|it| {
+        let settings = it.added.as_ref()?;
+        Some((it.name.as_str(), settings.location.as_str(), Some(settings)))
+    });
+    let reported = view.pools.iter().filter(|it| it.node == node);
+    let reported = reported.map(|it| (it.configured_name(), location_of(it), None));
+    let is_wanted_location = |location| Path::new(location) == Path::new(&wanted.location);
+    let Some((name, location, settings)) = added.chain(reported).find(|(name, location, _)| {
+        request.name.as_deref() == Some(name) || is_wanted_location(location)
+    }) else {
+        return Ok(None);
+    };
+
+    let mut all = Differences::default();
+    all.compare("the name", name, request.name.as_deref().unwrap_or(name));
+    all.require(
+        is_wanted_location(location),
+        &format!("it is at {location}"),
+    );
+    let mut classes = view.membership.pool_classes.iter();
+    let assigned = classes.find(|it| it.node == node && it.pool == name);
+    all.compare(
+        "the class",
+        assigned.map_or(PoolClass::Auto, |it| it.class),
+        class,
+    );
+    if let Some(found) = settings {
+        let capacity = |it: &PoolSettings| or_none(it.capacity, size::show_exactly);
+        all.compare("--capacity", capacity(found), capacity(wanted));
+        all.require(found.direct_io == wanted.direct_io, "it has another --io");
+        all.require(
+            found.require_mount == wanted.require_mount,
+            "it differs in --require-mount",
+        );
+    } else {
+        let is_plain =
+            wanted.capacity.is_none() && !wanted.require_mount && wanted.direct_io != wanted.lvm;
+        all.require(
+            is_plain,
+            "its --capacity, --io and --require-mount are in the node's configuration, and cannot be compared",
+        );
+    }
+    all.refuse(&format!("pool {name} of {}", request.node))?;
+
+    let status = admin
+        .wait_applied(Change::PoolAdded { node, pool: name })
+        .await?;
+    let mut parts = status.view.pools;
+    parts.retain(|it| it.node == node && it.configured_name() == name);
+    Ok(Some(AddedPool {
+        name: name.to_owned(),
+        capacity_bytes: parts.iter().map(|it| it.capacity).sum(),
+        parts,
+    }))
+}
+
+/// A disk of a volume group is reported as `VG:DEVICE`.
+fn location_of(pool: &Pool) -> &str {
+    match pool.path.split_once(':') {
+        Some((group, _)) if pool.kind == LVM_KIND => group,
+        _ => &pool.path,
+    }
 }
 
 pub(super) async fn set(admin: &Admin, args: SetArgs) -> Outcome {
@@ -198,9 +287,11 @@ pub(super) async fn set(admin: &Admin, args: SetArgs) -> Outcome {
 }
 
 pub(super) async fn remove(admin: &Admin, args: RemoveArgs) -> Outcome {
-    let RemoveArgs { node, pool, json } = args;
-    admin.remove_pool(&node, &pool).await?;
-    if json {
+    let RemoveArgs { node, pool, .. } = &args;
+    let Some(()) = args.if_exists.found(admin.remove_pool(node, pool).await)? else {
+        return Ok(());
+    };
+    if args.json {
         render::json(&json!({"node": node, "removed": pool}));
     } else {
         render::line(format!(

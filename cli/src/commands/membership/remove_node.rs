@@ -11,6 +11,7 @@ use proto_cluster::cluster::{ClusterStatus, ReasonCode, ReplicaInfo};
 use proto_placement::observed::ObservedCluster;
 use serde_json::json;
 
+use crate::commands::repeat::IfExists;
 use crate::failure::Outcome;
 use crate::{render, size, status};
 
@@ -25,6 +26,8 @@ pub struct RemoveArgs {
     /// With --force, do not ask for confirmation even if data would be lost
     #[arg(long, requires = "force")]
     yes: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -33,7 +36,10 @@ pub struct RemoveArgs {
 pub(super) async fn run(admin: &Admin, args: RemoveArgs) -> Outcome {
     let before = admin.status().await?;
     let name = &args.name;
-    let id = removable_member(&before.view, name)?.id;
+    let Some(member) = args.if_exists.found(removable_member(&before.view, name))? else {
+        return Ok(());
+    };
+    let id = member.id;
     let losses = if args.force {
         reported_losses(&before, id)
     } else {

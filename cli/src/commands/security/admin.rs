@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use client_admin::admin::Differences;
 use proto_cluster::cluster::Principal;
-use proto_tls::tls::Authority;
+use proto_tls::tls::{Authority, identity_in, unix_ms};
 use serde_json::json;
 
+use crate::commands::repeat::{self, IfExists};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::render;
@@ -19,6 +21,9 @@ pub struct CreateArgs {
     /// The storage node's credential directory, which holds the CA's key
     #[arg(long, default_value = "/var/lib/md99/node/tls", value_name = "DIR")]
     node_tls: PathBuf,
+    /// Succeed if the directory already holds an admin identity of this cluster
+    #[arg(long)]
+    if_not_exists: bool,
 }
 
 /// `cluster list-admins`.
@@ -34,6 +39,8 @@ pub struct ListArgs {
 pub struct RevokeArgs {
     /// The identity's name from `list-admins`
     name: String,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// This host's name with a random suffix, so that it matches no earlier or revoked identity.
@@ -60,15 +67,48 @@ pub fn create(args: &CreateArgs) -> Outcome {
         ))
         .next("run this on a storage node, and name its credential directory with --node-tls")
     })?;
+    let dir = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
+    if args.if_not_exists
+        && let Some(name) = existing(&authority, &dir)?
+    {
+        repeat::note_existing(&format!("admin {name}"));
+        render::aside("`cluster list-admins` lists it, unless it has been revoked");
+        render::result(&json!({"name": name, "tls": dir.to_string_lossy(), "created": false}));
+        return Ok(());
+    }
     let name = new_name();
     let admin = Principal::Admin(name.clone());
     authority.provision(&args.dir, &admin)?;
-    let dir = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
-    render::result(&json!({"name": name, "tls": dir.to_string_lossy()}));
+    render::result(&json!({"name": name, "tls": dir.to_string_lossy(), "created": true}));
     render::line(format!(
         "{admin} was created; to use it, put tls = {dir:?} in cluster.toml"
     ));
     Ok(())
+}
+
+/// The name of the admin whose identity is in `dir`. Refuses any other identity.
+fn existing(authority: &Authority, dir: &Path) -> Outcome<Option<String>> {
+    let Some(found) = identity_in(dir)? else {
+        return Ok(None);
+    };
+    let name = match &found.principal {
+        Principal::Admin(name) => Some(name.clone()),
+        _ => None,
+    };
+    let mut all = Differences::default();
+    all.require(
+        name.is_some(),
+        &format!("it is that of {}", found.principal),
+    );
+    all.compare("the cluster", found.cluster, authority.cluster());
+    all.require(
+        found.generation >= authority.generation(),
+        "it is from an earlier CA",
+    );
+    all.require(found.expires_unix_ms > unix_ms(), "it has expired");
+    all.refuse(&format!("the identity in {}", dir.display()))
+        .map_err(|error| error.next("choose another directory"))?;
+    Ok(name)
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
@@ -99,7 +139,9 @@ pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
     let name = args.name;
     let admin = Cluster::find(config)?.admin();
     let listed = admin.status_or_stale().await?.view.security.admins;
-    admin.revoke_admin(&name).await?;
+    let Some(()) = args.if_exists.found(admin.revoke_admin(&name).await)? else {
+        return Ok(());
+    };
     if !listed.contains(&name) {
         render::aside(format!(
             "{name} was not listed, so check its spelling; a recovered cluster revokes any name"

@@ -6,11 +6,15 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args};
-use client_admin::admin::{ApiTokenList, NewApiToken};
-use proto_cluster::cluster::{ApiRole, ApiTokenStatus, LimitChange, MAX_API_TOKEN_TTL_MS};
+use client_admin::admin::{self, Admin, ApiTokenList, Differences, NewApiToken};
+use futures::FutureExt;
+use proto_cluster::cluster::{
+    ApiRole, ApiTokenState, ApiTokenStatus, LimitChange, MAX_API_TOKEN_TTL_MS, Tenancy,
+};
 use serde_json::json;
 
 use super::token::parse_lifetime;
+use crate::commands::repeat::{self, IfExists, or_none};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::{render, size};
@@ -42,6 +46,10 @@ pub struct CreateArgs {
     /// stops working
     #[arg(long)]
     replace: bool,
+    /// Succeed if a valid token already exists with the same parameters; its secret is not shown
+    /// again
+    #[arg(long, conflicts_with = "replace")]
+    if_not_exists: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -109,6 +117,8 @@ pub struct SetArgs {
 pub struct RevokeArgs {
     /// The token's name
     name: String,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// `cluster give-volume`.
@@ -163,27 +173,90 @@ fn parse_max_lock(text: &str) -> Result<Limit, String> {
 }
 
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
-    let CreateArgs {
-        name,
-        role,
-        quota,
-        no_quota,
-        limits,
-        ttl,
-        no_expiry,
-        replace,
-        json,
-    } = args;
-    let limits = limits.changes();
-    if quota.is_some() && role != ApiRole::Provisioner {
+    let limits = args.limits.changes();
+    if args.quota.is_some() && args.role != ApiRole::Provisioner {
         return Err(Failure::usage("--quota is for --role provisioner"));
     }
-    if !limits.is_empty() && role != ApiRole::Provisioner {
+    if !limits.is_empty() && args.role != ApiRole::Provisioner {
         return Err(Failure::usage(
             "--pool-quota, --backup-quota and --max-lock are for --role provisioner",
         ));
     }
     let admin = Cluster::find(config)?.admin();
+    let find_existing = || existing(&admin, &args).boxed();
+    let create = issue(&admin, &args, limits);
+    if let Some(()) = repeat::create(args.if_not_exists, find_existing, create).await? {
+        repeat::note_existing(&format!("API token {}", args.name));
+        render::aside("its secret cannot be shown again; --replace gives it a new one");
+        render::result(&json!({
+            "name": args.name, "role": args.role, "quota_bytes": args.quota,
+            "ttl_seconds": args.ttl.map(|ttl| ttl.as_secs()), "token": null, "created": false,
+        }));
+    }
+    Ok(())
+}
+
+/// Returns `None` if the name is free.
+async fn existing(admin: &Admin, args: &CreateArgs) -> admin::Result<Option<()>> {
+    let status = admin.status().await?;
+    let mut tokens = status.view.security.api_tokens.iter();
+    let Some(token) = tokens.find(|it| it.name == args.name) else {
+        return Ok(None);
+    };
+    let mut limits = Tenancy::default();
+    for change in args.limits.changes() {
+        limits.apply(change);
+    }
+    let mut all = Differences::default();
+    all.compare(
+        "the state",
+        token.state(status.now_unix_ms),
+        ApiTokenState::Valid,
+    );
+    all.compare("the role", token.role, args.role);
+    let found = &token.tenancy;
+    for (flag, found, wanted) in [
+        ("--quota", token.quota_bytes, args.quota),
+        (
+            "--pool-quota",
+            found.pool_quota_bytes,
+            limits.pool_quota_bytes,
+        ),
+        (
+            "--backup-quota",
+            found.backup_quota_bytes,
+            limits.backup_quota_bytes,
+        ),
+    ] {
+        let bytes = |quota| or_none(quota, size::show_exactly);
+        all.compare(flag, bytes(found), bytes(wanted));
+    }
+    let ttl_ms = token
+        .expires_unix_ms
+        .map(|expires| expires.saturating_sub(token.created_unix_ms));
+    for (flag, found_ms, wanted_ms) in [
+        ("--ttl", ttl_ms, args.ttl.map(|ttl| ttl.as_secs() * 1_000)),
+        ("--max-lock", found.max_lock_ms, limits.max_lock_ms),
+    ] {
+        let seconds = |ms| or_none(ms, |ms: u64| format!("{}s", ms / 1_000));
+        all.compare(flag, seconds(found_ms), seconds(wanted_ms));
+    }
+    all.refuse(&format!("API token {}", args.name))?;
+    Ok(Some(()))
+}
+
+async fn issue(admin: &Admin, args: &CreateArgs, limits: Vec<LimitChange>) -> Outcome {
+    let CreateArgs {
+        ref name,
+        role,
+        quota,
+        no_quota,
+        ttl,
+        no_expiry,
+        replace,
+        json,
+        ..
+    } = *args;
     let mut spec = admin
         .plan_api_token(NewApiToken {
             name: name.clone(),
@@ -202,7 +275,7 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     if json {
         let ttl_seconds = ttl_ms.map(|ttl_ms| ttl_ms / 1_000);
         render::json(
-            &json!({"name": name, "role": role, "quota_bytes": quota_bytes, "ttl_seconds": ttl_seconds, "token": secret}),
+            &json!({"name": name, "role": role, "quota_bytes": quota_bytes, "ttl_seconds": ttl_seconds, "token": secret, "created": true}),
         );
         return Ok(());
     }
@@ -334,11 +407,12 @@ pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
     Ok(())
 }
 
-pub async fn revoke(config: Option<&Path>, RevokeArgs { name }: RevokeArgs) -> Outcome {
-    Cluster::find(config)?
-        .admin()
-        .revoke_api_token(&name)
-        .await?;
+pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
+    let name = &args.name;
+    let admin = Cluster::find(config)?.admin();
+    let Some(()) = args.if_exists.found(admin.revoke_api_token(name).await)? else {
+        return Ok(());
+    };
     render::result(&json!({"revoked": name}));
     render::line(format!("API token {name} was revoked"));
     Ok(())

@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use proto_cluster::cluster::{TokenInfo, TokenRole, TokenSpec};
+use proto_cluster::cluster::{ClusterStatus, TokenInfo, TokenRole, TokenSpec};
 use proto_tls::tls::{BadToken, Token};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use crate::commands::repeat::{self, IfExists};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::render;
@@ -39,6 +40,10 @@ pub struct CreateArgs {
     /// Do not let a client run witnesses; use it for hosts that are not fully trusted
     #[arg(long)]
     no_vote: bool,
+    /// Create none if a valid token has these terms and all these uses left; its secret is not
+    /// shown again
+    #[arg(long)]
+    if_not_exists: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -60,6 +65,8 @@ pub struct ListArgs {
 pub struct RevokeArgs {
     /// The token's id from `list-tokens`, or the token itself
     id: String,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -110,6 +117,16 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
         vote: !args.no_vote,
         ttl: args.ttl,
     };
+    if args.if_not_exists
+        && let Some(found) = existing(&admin.status().await?, &spec)
+    {
+        repeat::note_existing(&format!("token {}", found.id));
+        let mut shown = json!(found);
+        shown["token"] = Value::Null;
+        shown["created"] = false.into();
+        render::result(&shown);
+        return Ok(());
+    }
     let token = admin.create_token(spec).await?;
     if args.json {
         let status = admin.status().await?;
@@ -122,6 +139,7 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
                 .find(|known| known.id == token.id())
         );
         shown["token"] = token.to_string().into();
+        shown["created"] = true.into();
         render::json(&shown);
     } else {
         render::line(&token);
@@ -134,6 +152,21 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
         ));
     }
     Ok(())
+}
+
+/// A join token has no name, so only its terms identify it.
+fn existing<'a>(status: &'a ClusterStatus, spec: &TokenSpec) -> Option<&'a TokenInfo> {
+    status.view.security.tokens.iter().find(|token| {
+        let lifetime =
+            |created| Duration::from_millis(token.expires_unix_ms.saturating_sub(created));
+        token.obstacle(status.now_unix_ms).is_none()
+            && (token.role, token.admin, token.vote) == (spec.role, spec.admin, spec.vote)
+            && token.uses_left == spec.uses
+            && token
+                .created_unix_ms
+                .map(lifetime)
+                .is_none_or(|ttl| ttl == spec.ttl)
+    })
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
@@ -189,7 +222,10 @@ pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
         Err(BadToken::Prefix) => args.id,
         Err(bad) => return Err(Failure::usage(bad.to_string())),
     };
-    Cluster::find(config)?.admin().revoke_token(&id).await?;
+    let admin = Cluster::find(config)?.admin();
+    let Some(()) = args.if_exists.found(admin.revoke_token(&id).await)? else {
+        return Ok(());
+    };
     render::result(&json!({"revoked": id}));
     render::line(format!("token {id} was revoked"));
     Ok(())

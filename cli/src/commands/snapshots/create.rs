@@ -6,11 +6,11 @@ use clap::Args;
 use cli_base::time;
 use cli_connect::freeze::Freeze;
 use cli_host::mounts::Mounts;
-use client_admin::admin::{CreateSnapshot, PlannedSnapshot, SnapshotName, create_unless_found};
+use client_admin::admin::{CreateSnapshot, PlannedSnapshot, SnapshotName};
 use proto_base::catalogue::Snapshot;
 use serde_json::json;
 
-use crate::commands::labels;
+use crate::commands::{labels, repeat};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::render;
@@ -77,16 +77,9 @@ pub(super) async fn run(cluster: &Cluster, mut args: CreateArgs) -> Outcome {
     };
     let admin = cluster.admin();
     let create = take(cluster, &args, request.clone());
-    if !args.if_not_exists {
-        return create.await;
-    }
-    if let Some(snapshot) =
-        create_unless_found(|| admin.existing_snapshot(&request), create, Failure::kind).await?
-    {
-        render::aside(format!(
-            "snapshot {} already exists with these parameters",
-            snapshot.name
-        ));
+    let find_existing = || admin.existing_snapshot(&request);
+    if let Some(snapshot) = repeat::create(args.if_not_exists, find_existing, create).await? {
+        repeat::note_existing(&format!("snapshot {}", snapshot.name));
         print(&args.volumes, &snapshot, &[], Provenance::Existing);
     }
     Ok(())

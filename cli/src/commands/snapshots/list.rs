@@ -1,13 +1,13 @@
-//! `cluster list-snapshots`.
+//! `cluster list-snapshots` and `show-snapshot`.
 
 use clap::Args;
 use cli_base::time;
-use client_admin::admin::{Admin, ListedSnapshot};
-use proto_cluster::cluster::label_words;
+use client_admin::admin::{Admin, ListedSnapshot, SnapshotName};
+use proto_cluster::cluster::{NextStep, Objects, label_words};
 use serde_json::json;
 
 use crate::commands::labels;
-use crate::failure::Outcome;
+use crate::failure::{ErrorKind, Outcome};
 use crate::{render, size};
 
 /// Further clones of a snapshot are only counted.
@@ -28,6 +28,19 @@ pub struct ListArgs {
     json: bool,
 }
 
+#[derive(Debug, Args)]
+pub struct ShowArgs {
+    /// The snapshot
+    #[arg(value_name = "VOLUME@NAME")]
+    snapshot: SnapshotName,
+    /// Do not ask the replicas how much space it uses
+    #[arg(long)]
+    no_space: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
 pub(super) async fn run(admin: &Admin, args: ListArgs) -> Outcome {
     let mut snapshots = admin.list_snapshots(&args.volumes, !args.no_space).await?;
     snapshots.retain(|snapshot| args.filter.matches(&snapshot.labels));
@@ -37,6 +50,29 @@ pub(super) async fn run(admin: &Admin, args: ListArgs) -> Outcome {
         let header = ["SNAPSHOT", "TAKEN", "SIZE", "FREES", "CLONES", "NOTES"];
         render::line(render::table(header, snapshots.iter().map(row)));
     }
+    Ok(())
+}
+
+pub(super) async fn show(admin: &Admin, args: ShowArgs) -> Outcome {
+    let name = &args.snapshot;
+    let volumes = std::slice::from_ref(&name.volume);
+    let snapshots = admin.list_snapshots(volumes, !args.no_space).await?;
+    let Some(snapshot) = snapshots.iter().find(|it| it.name == name.name) else {
+        let error = ErrorKind::NotFound.error(format!("there is no snapshot {name}"));
+        let step = NextStep::list_of(Objects::Snapshots, &name.volume);
+        return Err(error.step(step).into());
+    };
+    if args.json {
+        render::json(snapshot);
+        return Ok(());
+    }
+    let [_, taken, size, frees, _, notes] = row(snapshot);
+    let mut fields = vec![("taken", taken), ("size", size), ("frees", frees)];
+    fields.extend(snapshot.clones.iter().map(|clone| ("clone", clone.clone())));
+    if !notes.is_empty() {
+        fields.push(("notes", notes));
+    }
+    render::line(render::fields(&format!("snapshot {name}"), fields));
     Ok(())
 }
 

@@ -20,6 +20,8 @@ pub enum Verb {
     CreateSnapshot(create::CreateArgs),
     /// List snapshots, with the space that deleting each would free
     ListSnapshots(list::ListArgs),
+    /// Show one snapshot: its space, its lock and its clones
+    ShowSnapshot(list::ShowArgs),
     /// Delete a snapshot
     DeleteSnapshot(retention::DeleteArgs),
     /// Keep a snapshot and its volume from being deleted until a time; a lock can only be extended
@@ -41,6 +43,7 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     match verb {
         Verb::CreateSnapshot(args) => create::run(&cluster()?, args).await,
         Verb::ListSnapshots(args) => list::run(&cluster()?.admin(), args).await,
+        Verb::ShowSnapshot(args) => list::show(&cluster()?.admin(), args).await,
         Verb::DeleteSnapshot(args) => retention::delete(&cluster()?.admin(), args).await,
         Verb::LockSnapshot(args) => retention::lock(&cluster()?.admin(), args).await,
         Verb::RollbackVolume(args) => rollback::run(&cluster()?.admin(), args).await,

@@ -7,6 +7,7 @@ use proto_cluster::cluster::{Schedule, WhenFull};
 use serde_json::json;
 
 use crate::commands::job_limit;
+use crate::commands::repeat::IfExists;
 use crate::failure::Outcome;
 use crate::render;
 use crate::volume::schedule_words;
@@ -16,6 +17,8 @@ pub struct DeleteArgs {
     /// The snapshot
     #[arg(value_name = "VOLUME@NAME")]
     snapshot: SnapshotName,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 #[derive(Debug, Args)]
@@ -75,7 +78,9 @@ enum FullAction {
 
 pub(super) async fn delete(admin: &Admin, args: DeleteArgs) -> Outcome {
     let name = &args.snapshot;
-    let clones = admin.delete_snapshot(name).await?;
+    let Some(clones) = args.if_exists.found(admin.delete_snapshot(name).await)? else {
+        return Ok(());
+    };
     render::result(&json!({"deleted": name.to_string(), "clones": clones}));
     render::line(format!("snapshot {name} is deleted"));
     if let Some(clone) = clones.first() {

@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 
 use clap::{ArgGroup, Args};
-use client_admin::admin::{Change, CloneVolume, SnapshotName, create_unless_found};
+use client_admin::admin::{Change, CloneVolume, SnapshotName};
 use proto_base::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use proto_cluster::cluster::{CloneSpec, OptionsChange, Protocol};
 use serde_json::json;
@@ -12,7 +12,7 @@ use serde_json::json;
 use super::create::{Switch, adopt, created_json, print_created};
 use super::gateways::{ExistingPartner, Gateways};
 use super::options::protocol;
-use crate::commands::labels;
+use crate::commands::{labels, repeat};
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
@@ -159,13 +159,8 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
         }
         Ok::<(), Failure>(())
     };
-    let mut existing = None;
-    if args.if_not_exists {
-        existing =
-            create_unless_found(|| admin.existing_clone(&request), create, Failure::kind).await?;
-    } else {
-        create.await?;
-    }
+    let find_existing = || admin.existing_clone(&request);
+    let existing = repeat::create(args.if_not_exists, find_existing, create).await?;
     if let Some(clone) = &existing {
         adopt(&cluster, clone, &args.secret).await?;
     }

@@ -4,13 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::{ArgAction, Args, ValueEnum};
-use client_admin::admin::{Admin, CreateVolume, create_unless_found};
+use client_admin::admin::{Admin, CreateVolume};
 use client_engine::crypt::VolumeKey;
 use proto_base::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use proto_cluster::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
 
 use super::gateways::{ExistingPartner, Gateways};
 use super::show::print_target;
+use crate::commands::repeat;
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
@@ -205,13 +206,8 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
             .await
             .map(drop)
     };
-    let mut existing = None;
-    if args.if_not_exists {
-        existing =
-            create_unless_found(|| admin.existing_volume(&request), create, Failure::kind).await?;
-    } else {
-        create.await?;
-    }
+    let find_existing = || admin.existing_volume(&request);
+    let existing = repeat::create(args.if_not_exists, find_existing, create).await?;
     if let Some(volume) = &existing {
         adopt(&cluster, volume, &args.settings.options.encryption.secret).await?;
     }
@@ -237,9 +233,7 @@ pub(super) async fn adopt(cluster: &Cluster, volume: &VolumeInfo, secret: &Secre
         local.unlock(volume, &opened.key, false).await?;
         keys::wait_unlocked(cluster, name, &local).await?;
     }
-    render::aside(format!(
-        "volume {name} already exists with these parameters"
-    ));
+    repeat::note_existing(&format!("volume {name}"));
     Ok(())
 }
 

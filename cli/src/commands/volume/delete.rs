@@ -1,12 +1,14 @@
-//! `cluster delete-volume`.
+//! `cluster delete-volume` and `delete-share`.
 
 use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use client_admin::admin::Change;
+use proto_cluster::cluster::VolumeInfo;
 use serde_json::json;
 
+use crate::commands::repeat::IfExists;
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Outcome};
 use crate::keys::LocalGateways;
@@ -15,7 +17,7 @@ use crate::{render, size};
 /// `cluster delete-volume`.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
-    /// The volume
+    /// The volume or share
     name: String,
     /// Do not ask for confirmation
     #[arg(long)]
@@ -26,6 +28,8 @@ pub struct DeleteArgs {
     /// Bypass the trash, and free its space now
     #[arg(long)]
     purge: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// `cluster delete-volume`.
@@ -33,10 +37,22 @@ pub struct DeleteArgs {
 /// # Errors
 /// If the volume does not exist, is in use or is not closed by its owner, or the user declines.
 pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
+    delete_if(config, args, |_| Ok(())).await
+}
+
+/// Deletes the volume, unless `check` refuses it.
+pub(super) async fn delete_if(
+    config: Option<&Path>,
+    args: DeleteArgs,
+    check: fn(&VolumeInfo) -> Outcome,
+) -> Outcome {
     let cluster = Cluster::find(config)?;
     let name = &args.name;
     let admin = cluster.admin();
-    let volume = admin.volume(name).await?;
+    let Some(volume) = args.if_exists.found(admin.volume(name).await)? else {
+        return Ok(());
+    };
+    check(&volume)?;
     if !args.yes {
         admin.check_unprotected(name).await?;
         admin
@@ -64,9 +80,17 @@ pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
             return Err(declined.next("confirm with --yes").into());
         }
     }
-    let keep_ms = admin
+    let discarded = admin
         .discard_volume(&volume, args.with_snapshots, args.purge)
-        .await?;
+        .await;
+    // Another command may have deleted the volume meanwhile.
+    if discarded.is_err()
+        && args.if_exists.is_given()
+        && let Ok(None) = args.if_exists.found(admin.volume(name).await)
+    {
+        return Ok(());
+    }
+    let keep_ms = discarded?;
     render::result(&json!({"deleted": name, "id": volume.id, "in_trash": keep_ms > 0}));
     if volume.options.encryption.is_encrypted()
         && let Err(failure) = LocalGateways::find(&cluster, name)

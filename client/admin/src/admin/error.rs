@@ -11,6 +11,9 @@ use proto_base::size;
 use proto_cluster::cluster::{ClusterView, Explanation, NextStep, Refusal, RefusalCode, Refused};
 use proto_cluster::level::FeatureLevel;
 
+/// Ends the cause if a change got no definite answer.
+pub(super) const IN_DOUBT: &str = "; the request may still have taken effect";
+
 /// The result of an operation.
 pub type Result<T = ()> = std::result::Result<T, Error>;
 
@@ -144,6 +147,15 @@ impl Error {
         Self::of_control(error).while_doing(attempt)
     }
 
+    /// Like [`Self::control`], for a request that only reads, and so cannot have taken effect.
+    #[doc(hidden)]
+    pub fn of_read(attempt: &str, mut error: ControlError) -> Self {
+        if let ControlError::NoAnswer { in_doubt, .. } = &mut error {
+            *in_doubt = false;
+        }
+        Self::control(attempt, &error)
+    }
+
     pub(super) fn of_control(error: &ControlError) -> Self {
         match error {
             ControlError::Refused(refusal) => refusal.into(),
@@ -154,11 +166,7 @@ impl Error {
                 last,
                 in_doubt,
             } => {
-                let doubt = if *in_doubt {
-                    "; the request may still have taken effect"
-                } else {
-                    ""
-                };
+                let doubt = if *in_doubt { IN_DOUBT } else { "" };
                 ErrorKind::Unavailable
                     .error(format!(
                         "no member answered within {waited_ms} ms ({last}){doubt}"

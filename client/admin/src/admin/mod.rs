@@ -103,6 +103,8 @@ pub use self::recover::DataAtRisk;
 pub use self::recover_cluster::{
     Findings, PlannedRecovery, RecoverCluster, Recovery, RecoveryPlanner, Reseed, Survivor,
 };
+#[doc(hidden)]
+pub use self::repeat::Differences;
 pub use self::repeat::{Ensured, create_unless_found};
 pub use self::resize::{NewSize, ResizeCopy, ResizePlan, Resized, StartedResize};
 #[doc(hidden)]
@@ -207,7 +209,7 @@ impl Admin {
         Box::pin(async move {
             let status = self.control.status_of(only_volume, allow_stale).await;
             let status = status.map_err(|error| {
-                Error::control(&format!("cluster {}", self.cluster_name), &error)
+                Error::of_read(&format!("cluster {}", self.cluster_name), error)
             })?;
             if status.view.id == self.cluster_id {
                 return Ok(status);

@@ -156,7 +156,7 @@ impl Admin {
 
 /// How an object differs from a request, in words.
 #[derive(Debug, Default)]
-pub(super) struct Differences(Vec<String>);
+pub struct Differences(Vec<String>);
 
 impl Differences {
     fn of_volume(volume: &VolumeInfo, request: &CreateVolume) -> Self {
@@ -265,7 +265,7 @@ impl Differences {
     }
 
     /// A take-over swaps the owner and the partner, so a named gateway may have either role.
-    fn gateways(&mut self, volume: &VolumeInfo, wanted: Option<&GatewayRequest>) {
+    pub fn gateways(&mut self, volume: &VolumeInfo, wanted: Option<&GatewayRequest>) {
         let Some(wanted) = wanted else {
             return self.require(volume.export.is_none(), "it is exported");
         };
@@ -293,18 +293,18 @@ impl Differences {
         self.0.extend(label_difference(found, wanted));
     }
 
-    pub(super) fn require(&mut self, holds: bool, otherwise: &str) {
+    pub fn require(&mut self, holds: bool, otherwise: &str) {
         if !holds {
             self.0.push(otherwise.to_owned());
         }
     }
 
-    fn compare<T: PartialEq + Display>(&mut self, what: &str, found: T, wanted: T) {
+    pub fn compare<T: PartialEq + Display>(&mut self, what: &str, found: T, wanted: T) {
         self.require(found == wanted, &format!("{what} is {found}, not {wanted}"));
     }
 
     /// The conflict, if there is a difference.
-    pub(super) fn refuse(self, object: &str) -> Result {
+    pub fn refuse(self, object: &str) -> Result {
         if self.0.is_empty() {
             return Ok(());
         }

@@ -166,7 +166,12 @@ impl Poller<'_> {
             tokio::time::sleep(self.interval).await;
         }
         self.waited = Some(self.began.elapsed());
-        self.progress.admin.volume_status(&self.only_volume).await
+        let status = self.progress.admin.volume_status(&self.only_volume).await;
+        // The read has changed nothing, but the request whose outcome is awaited may have.
+        status.map_err(|error| match error.kind {
+            super::ErrorKind::Unavailable => error.and(super::error::IN_DOUBT),
+            _ => error,
+        })
     }
 
     /// The time from the start of the wait to the latest request. The latest status is at least

@@ -7,6 +7,7 @@ use proto_cluster::cluster::Namesakes;
 use uuid::Uuid;
 
 use super::support::{CLUSTER, Cluster, id, record, run};
+use crate::format::names::Name;
 use crate::{Backup, Listing};
 
 /// Each backup is given by its cluster, its volume and its size. All volumes have the name
@@ -90,6 +91,21 @@ fn reused_name_is_refused_if_the_volume_cannot_be_a_restored_copy() {
             .find("volume@latest")
             .is_err()
     );
+}
+
+#[test]
+fn backup_is_found_by_its_id_without_reading_another_marker() {
+    let (mut cluster, store) = Cluster::in_memory();
+    let first = run(cluster.backup(&[1; 100]));
+    let second = run(cluster.backup(&[2; 100]));
+    cluster.repository.markers.lock().unwrap().clear();
+    store.state().failing = Some(Name::Marker(first.id).path(CLUSTER));
+    let (found, _) = run(cluster.repository.find(&second.name(0))).unwrap();
+    assert_eq!(found.id, second.id);
+    for name in [first.name(0), "volume@latest".to_owned()] {
+        let error = run(cluster.repository.find(&name)).unwrap_err();
+        assert!(error.is_transient(), "{name}: {error}");
+    }
 }
 
 #[test]

@@ -76,7 +76,24 @@ impl RepositorySettings {
         }
     }
 
-    fn parse(&self) -> Result<(Location, Option<Key>), Error> {
+    /// What the gateway with the state directory `dir` keeps for the repository of this name at
+    /// this location. Only root and the gateway's user may read that. Blocks.
+    pub fn stored(dir: &Path, name: &str, location: &str) -> Option<Self> {
+        let path = settings_path(dir, name)?;
+        forbid_core_dumps();
+        [moved_path(&path), path].iter().find_map(|path| {
+            let bytes = Zeroizing::new(proto_base::file::read(path).ok()?);
+            let settings: Self = serde_json::from_slice(&bytes).ok()?;
+            (settings.location == location).then_some(settings)
+        })
+    }
+
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
+    /// The location and the key.
+    pub fn parse(&self) -> Result<(Location, Option<Key>), Error> {
         let decode = |text: &String| {
             let bytes = hex::decode(text)
                 .map_err(|_| Error::Invalid("the repository's key is invalid".into()))?;
@@ -129,8 +146,7 @@ impl Repositories {
     }
 
     fn path(&self, name: &str) -> Option<PathBuf> {
-        check_name("repository name", name).ok()?;
-        Some(self.dir.as_ref()?.join(format!("repository-{name}.json")))
+        settings_path(self.dir.as_ref()?, name)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -209,6 +225,11 @@ impl Repositories {
             }
         }
     }
+}
+
+fn settings_path(dir: &Path, name: &str) -> Option<PathBuf> {
+    check_name("repository name", name).ok()?;
+    Some(dir.join(format!("repository-{name}.json")))
 }
 
 /// Where the settings wait that replace those in `path` once the cluster has moved.

@@ -194,6 +194,61 @@ fn every_outage_of_the_repository_is_reported_and_so_is_its_end() {
 }
 
 #[test]
+fn a_slow_mount_shows_its_progress() {
+    browsing(
+        r#"
+        make_ext4; import image db; back_up
+        mkdir slow
+        printf '#!/bin/sh\ntimeout 60 sh -c "until [ -e go ]; do sleep 0.1; done"\nexec %s "$@"\n' "$(command -v mount)" >slow/mount
+        chmod +x slow/mount
+        PATH=$PWD/slow:$PATH start_browse local/db@latest
+        eventually grep -E 'mounting db@[0-9a-f]{12}: [1-9].* read in' browse.log
+        touch go
+        read -r -t 60 -u "$ready" _
+        find_private
+        cmp files/report "$old/report"
+        ctrl_c"#,
+    );
+}
+
+#[test]
+fn the_name_that_a_backup_gets_works_in_every_command() {
+    if !have("nbdcopy") {
+        return;
+    }
+    let script = r#"
+        cp files/report image; import image db
+        cluster add-repository local "$PWD/repo" --key-file key
+        name=$(cluster backup-volume db --to local | grep -oE 'local/db@[0-9a-f]+')
+        short=${name#local/}
+        for spelling in $name local/db@latest "local $short" "local $name" \
+            "repo $name --key-file key" "$PWD/repo/db@latest --key-file key"; do
+            cluster read-backup $spelling - | cmp - image
+        done
+        for spelling in $name "db@latest --from local"; do
+            serve $spelling --socket db.sock
+            nbdcopy "$uri" - | cmp - image
+            stop
+        done
+        refused 'does not open' cluster read-backup $name - --key-file other
+        refused 'two repositories' cluster serve-nbd $name --from elsewhere --socket db.sock
+
+        # This command finds no gateway beside its cluster file, as on another host.
+        mkdir far; cp "$MD99_CONFIG" far
+        refused 'host of gateway-1' cluster --config far/cluster.toml read-backup $name -
+        cluster --config far/cluster.toml read-backup local/db@latest - --key-file key | cmp - image
+
+        cluster dev down --dir "${MD99_CONFIG%/*}"
+        MD99_CONFIG=absent
+        refused 'location in place of its name' cluster read-backup $name -
+        cluster read-backup repo/$short - --key-file key | cmp - image"#;
+    shell(
+        &TestCluster::one_node(&[]),
+        &[SERVERS, SETUP, script].concat(),
+    );
+}
+
+#[test]
 fn bad_input_to_browse_names_its_cause_and_leaves_nothing() {
     browsing(
         r#"
@@ -206,7 +261,7 @@ fn bad_input_to_browse_names_its_cause_and_leaves_nothing() {
         refused 'nbdfuse is not installed' env PATH=/absent "$PROGRAM" browse $backup new
         refused 'scratch file' env TMPDIR=absent "$PROGRAM" browse $backup new
         refused create-snapshot cluster browse db new
-        refused '--from LOCATION' cluster browse local/db@latest new
+        refused 'no repository other' cluster browse other/db@latest new
         refused 'does not open' cluster browse db@latest new --from repo --key-file other
         [ ! -e new ]
         [ -z "$(find /tmp/md99-browse-*/mount-point -lname "$PWD/*" 2>/dev/null || true)" ]

@@ -5,13 +5,18 @@ use std::path::Path;
 use clap::{Arg, Args};
 use cli_base::status::shares;
 use cli_setup::firewall;
-use client_admin::admin::{CreateVolume, GatewayRequest, PartnerRequest, ShareVolume};
+use client_admin::admin::{
+    Admin, CreateVolume, Differences, GatewayRequest, PartnerRequest, Result, ShareVolume,
+};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto_cluster::cluster::{
-    ClusterStatus, IpNet, NFS_PORT, OptionsChange, Protocol, ShareChange,
+    ClusterStatus, IpNet, NFS_PORT, OptionsChange, Protocol, ShareChange, VolumeInfo,
 };
 
 use super::{check_distinct, network, requirements};
+use crate::commands::repeat;
+use crate::commands::volume::create::adopt;
 use crate::commands::volume::export::{FloatingIp, floating_ip};
 use crate::commands::volume::{ExistingPartner, ExportTime, Settings, print_created};
 use crate::config::Cluster;
@@ -57,6 +62,9 @@ pub(crate) struct CreateArgs {
     no_ha: bool,
     #[command(flatten)]
     settings: Settings,
+    /// Succeed if the share already exists with the same parameters
+    #[arg(long)]
+    if_not_exists: bool,
 }
 
 /// Hides the flags of `create-volume` that a share has no use for. Those that describe a new volume
@@ -64,7 +72,7 @@ pub(crate) struct CreateArgs {
 fn adapt(arg: Arg) -> Arg {
     let id = arg.get_id().to_string();
     match id.as_str() {
-        "name" | "floating_ip" | "existing" | "no_ha" | "gateway" => arg,
+        "name" | "floating_ip" | "existing" | "no_ha" | "gateway" | "if_not_exists" => arg,
         "allow" | "allow_read_only" | "any_port" | "manage_gids" | "trust_root" => arg,
         "read_only" => arg.help("Refuse writes from every client"),
         "ha" => arg.hide(true),
@@ -156,12 +164,29 @@ pub(super) async fn run(config: Option<&Path>, args: CreateArgs) -> Outcome {
     };
     let cluster = Cluster::find(config)?;
     let local = LocalGateways::find(&cluster, name).await;
-    let status = match new_volume {
-        Some(request) => create(&cluster, &args, &local, request).await?,
-        None => share_existing(&cluster, &args, &local).await?,
+    let admin = cluster.admin();
+    let gateways = args.gateways()?;
+    let mut served = None;
+    let creation = async {
+        served = Some(match new_volume.clone() {
+            Some(request) => create(&cluster, &args, &local, request).await?,
+            None => share_existing(&cluster, &args, &local).await?,
+        });
+        Ok(())
+    };
+    let find_existing = || existing(&admin, &args, &gateways, new_volume.as_ref()).boxed();
+    let existing = repeat::create(args.if_not_exists, find_existing, creation).await?;
+    let status = match &existing {
+        Some(volume) => {
+            adopt(&cluster, volume, &args.settings.options.encryption.secret).await?;
+            admin.wait_share_served(volume.id).await?
+        }
+        None => served.expect("the share was created"),
     };
     let volume = find(&status, name)?;
-    render::result(&shares::as_json(&status, volume));
+    let mut result = shares::as_json(&status, volume);
+    result["created"] = existing.is_none().into();
+    render::result(&result);
     print_created(&status, volume);
     if volume.share().is_some_and(|share| !share.trust_root) {
         render::aside(format!(
@@ -176,6 +201,43 @@ pub(super) async fn run(config: Option<&Path>, args: CreateArgs) -> Outcome {
         firewall::warn_if_closed(&[port]).await;
     }
     Ok(())
+}
+
+/// The share that the arguments describe, or `None` if it has yet to be created or shared.
+async fn existing(
+    admin: &Admin,
+    args: &CreateArgs,
+    gateways: &GatewayRequest,
+    new_volume: Option<&CreateVolume>,
+) -> Result<Option<VolumeInfo>> {
+    let status = admin.volume_status(&args.name).await?;
+    let Some(volume) = status.view.volume_named(&args.name) else {
+        return Ok(None);
+    };
+    let object = format!("volume {}", volume.name);
+    let mut differences = Differences::default();
+    if let Some(request) = new_volume {
+        // An orchestrator changes the list as its clients come and go, so the operation ignores it.
+        if let Some((found, wanted)) = volume.share().zip(request.spec.options.share.as_ref()) {
+            differences.require(found.allow == wanted.allow, "it admits other networks");
+        }
+        differences.refuse(&object)?;
+        return admin.existing_volume(request).await;
+    }
+    if volume.share().is_none() || volume.export.is_none() {
+        return Ok(None);
+    }
+    let mut wanted = volume.options.changed(&OptionsChange {
+        share: args.share(),
+        ..OptionsChange::default()
+    });
+    wanted.failover.floating_ip = args.floating_ip.0;
+    for difference in volume.options.differences(&wanted) {
+        differences.require(false, &difference);
+    }
+    differences.gateways(volume, Some(gateways));
+    differences.refuse(&object)?;
+    Ok(Some(volume.clone()))
 }
 
 async fn create(

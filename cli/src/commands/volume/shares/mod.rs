@@ -13,6 +13,7 @@ use proto_cluster::cluster::{ClusterStatus, IpNet, ShareChange, ShareOptions, Vo
 use serde_json::json;
 
 use super::create::Switch;
+use super::delete::{DeleteArgs, delete_if};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::volume::find;
@@ -28,6 +29,16 @@ pub(crate) enum Verb {
         #[arg(long)]
         json: bool,
     },
+    /// Show one share: its state, its settings and its mount command
+    ShowShare {
+        /// The share
+        name: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Delete a share with its files, into the trash if that is on
+    DeleteShare(DeleteArgs),
     /// Change which networks may mount a share, and what their clients may do
     SetShare(SetArgs),
     /// Turn a share without clients into a block volume that keeps its contents
@@ -105,6 +116,10 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     match verb {
         Verb::CreateShare(args) => create::run(config, *args).await,
         Verb::ListShares { json } => list(&Cluster::find(config)?.admin(), json).await,
+        Verb::ShowShare { name, json } => show(&Cluster::find(config)?.admin(), &name, json).await,
+        Verb::DeleteShare(args) => {
+            delete_if(config, args, |volume| require_share(volume).map(drop)).await
+        }
         Verb::SetShare(args) => set(config, args).await,
         Verb::UnshareVolume { name } => unshare(&Cluster::find(config)?.admin(), &name).await,
     }
@@ -129,6 +144,23 @@ async fn list(admin: &Admin, json: bool) -> Outcome {
     Ok(())
 }
 
+async fn show(admin: &Admin, name: &str, json: bool) -> Outcome {
+    let status = admin.status_or_stale().await?;
+    let volume = find(&status, name)?;
+    require_share(volume)?;
+    if json {
+        let mut value = shares::as_json(&status, volume);
+        value["stale"] = json!(status.stale);
+        render::json(&value);
+        return Ok(());
+    }
+    render::warn_stale(status.stale);
+    render::line(shares::table(&status, &[volume]));
+    render::line(format!("\n{}\n", describe(volume).join("\n")));
+    print_mount(&status, volume);
+    Ok(())
+}
+
 async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
     let name = &args.name;
     check_distinct(&[
@@ -144,7 +176,7 @@ async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
             Failure::new(format!("{unknown} is not on the list of share {name}"))
                 .of_kind(ErrorKind::NotFound)
                 .next(format!(
-                    "give a network as `cluster show-volume {name}` lists it"
+                    "give a network as `cluster show-share {name}` lists it"
                 )),
         );
     }

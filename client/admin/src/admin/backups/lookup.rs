@@ -23,9 +23,12 @@ impl Admin {
     }
 
     /// Like [`Self::find_backup`], but prefers this cluster's volume of that name.
-    pub(super) async fn find_own_backup(&self, name: &BackupName) -> Result<ListedBackup> {
-        let status = self.backup_status().await?;
-        readable(self.look_up(&status, name).await?, name)
+    #[doc(hidden)]
+    pub fn find_own_backup<'a>(&'a self, name: &'a BackupName) -> Operation<'a, ListedBackup> {
+        Box::pin(async move {
+            let status = self.backup_status().await?;
+            readable(self.look_up(&status, name).await?, name)
+        })
     }
 
     /// The backup to delete, which may be unreadable. `NAME@latest` never stands for another

@@ -158,6 +158,13 @@ impl Notifiers for Services {
             if has_token && matches!(spec.target, NotifierTarget::Command { .. }) {
                 return Err(to_status(TokenDenial::CommandNotifier));
             }
+            // The secrets never leave the members, so an admin compares them by repeating the
+            // request with the notifier's id.
+            let view = self.handle()?.shown().borrow().view.clone();
+            if !has_token && view.notifier(spec.id).is_some_and(|it| it.spec == *spec) {
+                let revision = view.revision;
+                return Ok(Response::new(pb::Done { revision }));
+            }
         }
         self.done(
             message.request,
