@@ -976,8 +976,7 @@ async fn a_full_file_system_is_answered_with_no_space() {
             .is_ok_and(|s| s.success())
     };
     if !mount(&["-t", "tmpfs", "-o", "size=2m", "tmpfs"]) {
-        println!("skipped: cannot mount a tmpfs");
-        return;
+        return oracle::skip::skip("to mount a tmpfs");
     }
     for engine in ENGINES {
         let plane = start(dir.path(), engine).await;

@@ -133,11 +133,7 @@ mod tests {
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         fs::write(&old, "old").unwrap();
         if chown(&old, Some(999), Some(998)).is_err() {
-            assert!(
-                std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(),
-                "the test needs root"
-            );
-            return eprintln!("skipped: needs root");
+            return oracle::skip::skip("root");
         }
         let owner = |path| {
             fs::metadata(path)

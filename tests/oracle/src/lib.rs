@@ -1,4 +1,5 @@
-//! What the simulator, the chaos test and the fuzzer share.
+//! What the simulator, the chaos test, the fuzzer and the other tests share.
 
 pub mod history;
 pub mod rng;
+pub mod skip;

@@ -223,7 +223,9 @@ async fn half_imported_volume_is_not_served_until_it_is_completed_or_accepted() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn below_level_4_a_hang_up_exports_the_volume_again_and_a_failed_import_does_not() {
-    let cluster = unpack_fixture("0.3.0");
+    let Some(cluster) = unpack_fixture("0.3.0") else {
+        return;
+    };
     cluster.dev_up(&[]);
     cluster.create("old", "8MiB");
     let mut export = start(&cluster, &["export-image", "old", "-"]);

@@ -131,7 +131,9 @@ fn commands_need_no_gateway() {
 }
 
 async fn snapshot_after_upgrade(version: &str, has_layout_3: bool) {
-    let cluster = unpack_fixture(version);
+    let Some(cluster) = unpack_fixture(version) else {
+        return;
+    };
     cluster.dev_up(&[]);
     refused(
         &cluster,
@@ -190,7 +192,9 @@ fn crashed_cluster_of_layout_6_keeps_its_snapshots_and_its_clone() {
     let copy = written(&two, &[(4, 0, 8), (0, 128, 64)]);
     let db = written(&one, &[(5, 1532, 8)]);
 
-    let cluster = unpack_fixture("layout-6");
+    let Some(cluster) = unpack_fixture("layout-6") else {
+        return;
+    };
     cluster.dev_up(&[]);
     let compare = || {
         for volume in ["db", "copy"] {

@@ -15,6 +15,17 @@ const PLUGIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/proxmox"
 const NODE: &str = "iscsiadm -m node -T iqn.x:tank";
 const LAYOUTS: [Layout; 3] = [Layout::Plain, Layout::Claimed, Layout::Multipath];
 
+/// Debian's `perl-base` lacks some of the modules.
+fn have_perl() -> bool {
+    let mut perl = Command::new("perl");
+    perl.args([
+        "-e",
+        "use v5.36; use File::Temp; use IPC::Open3; use Time::HiRes",
+    ]);
+    let is_complete = perl.output().is_ok_and(|output| output.status.success());
+    oracle::skip::can(is_complete, "Perl 5.36 with its standard modules")
+}
+
 /// The plugin's actions. A repeated attempt counts once.
 fn trace(layout: Layout, operation: &str) -> Vec<String> {
     let mut perl = Command::new("perl");
@@ -25,7 +36,7 @@ fn trace(layout: Layout, operation: &str) -> Vec<String> {
         &format!("{layout:?}").to_lowercase(),
         operation,
     ]);
-    let output = perl.output().expect("this test needs perl");
+    let output = perl.output().unwrap();
     assert!(
         output.status.success() && output.stderr.is_empty(),
         "{}",
@@ -148,6 +159,9 @@ fn refusal(failed: DetachStep, layout: Layout) -> Vec<String> {
 
 #[test]
 fn plugin_attaches_with_the_same_settings_and_steps() {
+    if !have_perl() {
+        return;
+    }
     for layout in LAYOUTS {
         let is_multipath = layout == Layout::Multipath;
         let mut expected = vec!["/usr/share/md99-proxmox/shutdown-guard arm".to_owned()];
@@ -182,6 +196,9 @@ fn plugin_attaches_with_the_same_settings_and_steps() {
 
 #[test]
 fn plugin_detaches_with_the_same_steps() {
+    if !have_perl() {
+        return;
+    }
     for layout in LAYOUTS {
         let steps = plan::detach_steps(layout != Layout::Plain, Intent::Remove);
         let mut expected: Vec<_> = steps
@@ -195,6 +212,9 @@ fn plugin_detaches_with_the_same_steps() {
 
 #[test]
 fn plugin_restores_a_map_that_it_cannot_remove() {
+    if !have_perl() {
+        return;
+    }
     assert_eq!(
         trace(Layout::Multipath, "detach-open-map"),
         refusal(DetachStep::RemoveMap, Layout::Multipath)
@@ -203,6 +223,9 @@ fn plugin_restores_a_map_that_it_cannot_remove() {
 
 #[test]
 fn plugin_changes_nothing_while_a_path_is_held() {
+    if !have_perl() {
+        return;
+    }
     let mut actions = trace(Layout::Multipath, "detach-held-path");
     // The plugin repeats its checks for a few seconds.
     let mut seen = std::collections::HashSet::new();
@@ -212,6 +235,9 @@ fn plugin_changes_nothing_while_a_path_is_held() {
 
 #[test]
 fn plugin_cuts_a_disk_of_an_odd_size_and_removes_the_cut_first() {
+    if !have_perl() {
+        return;
+    }
     for (layout, device) in [(Layout::Plain, "sdb"), (Layout::Multipath, "dm-0")] {
         let mut actions = trace(layout, "cut");
         actions.retain(|line| {

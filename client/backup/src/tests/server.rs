@@ -24,11 +24,7 @@ impl Server {
     pub fn new(program: &'static str, port: u16) -> Option<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         if !std::env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
-            assert!(
-                std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(),
-                "{program} is not installed"
-            );
-            eprintln!("skipped: {program} is not installed; tests/run installs it");
+            oracle::skip::skip(&format!("{program}, which tests/run installs"));
             return None;
         }
         let home = tempfile::tempdir().unwrap();

@@ -300,9 +300,7 @@ mod tests {
                 let number = makedev(240, minor);
                 let kind = FileType::BlockDevice;
                 if mknodat(CWD, host.path(name), kind, Mode::empty(), number).is_err() {
-                    let must_run = std::env::var_os("MD99_TESTS_NEED_TOOLS").is_some();
-                    assert!(!must_run, "the test needs root");
-                    eprintln!("skipped: needs root");
+                    oracle::skip::skip("root");
                     return None;
                 }
             }

@@ -230,8 +230,7 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             timeout(TIMEOUT, test).await.unwrap();
         } else {
-            assert!(std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none());
-            eprintln!("skipped: privileged ports need root");
+            oracle::skip::skip("root, for privileged ports");
         }
     }
 

@@ -263,11 +263,7 @@ async fn no_inline_sync_with_replicas_on_several_disks() {
 #[tokio::test]
 async fn hung_replicas_do_not_block_the_ring_for_a_healthy_one() {
     let Ok(mut engine) = Engine::start(EngineKind::IoUring) else {
-        assert!(
-            std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(),
-            "the test needs io_uring"
-        );
-        return eprintln!("skipped: no io_uring");
+        return oracle::skip::skip("io_uring");
     };
     let dir = tempfile::tempdir().unwrap();
     let replica = |n| ReplicaId(Uuid::from_u128(n));

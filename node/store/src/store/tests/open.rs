@@ -344,11 +344,7 @@ async fn a_block_device_is_exclusive_returns_space_and_has_a_cache_generation_pe
     let mut cache_keys = Vec::new();
     for sector_bytes in ["512", "4096"] {
         let Some(device) = LoopDevice::attach(&backing, sector_bytes) else {
-            assert!(
-                std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(),
-                "the test needs a loop device"
-            );
-            return eprintln!("skipped: cannot set up a loop device");
+            return oracle::skip::skip("a loop device");
         };
         cache_keys.push(
             on_device(&device.0, DeviceState::Made)
