@@ -54,6 +54,10 @@ impl From<io::Error> for TlsError {
                 | rustls::Error::AlertReceived(AlertDescription::UnknownCA),
             ) => Self::OtherCluster,
             Some(rustls::Error::InvalidMessage(_)) => Self::NotTls,
+            None if error.kind() == io::ErrorKind::UnexpectedEof => Self::Io(io::Error::new(
+                error.kind(),
+                "the peer closed the connection",
+            )),
             _ => Self::Io(error),
         }
     }
