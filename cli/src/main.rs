@@ -2,10 +2,7 @@
 
 use std::process::ExitCode;
 
-use proto_frame::runtime::allocator::PageAligned;
-
-#[global_allocator]
-static ALLOCATOR: PageAligned = PageAligned;
+use cli_allocator as _;
 
 fn main() -> ExitCode {
     keep_process_name();

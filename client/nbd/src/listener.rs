@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, UnixListener, UnixSocket, UnixStream};
 use tokio::task::JoinSet;
@@ -119,13 +118,14 @@ impl Listener {
                     stream,
                     client,
                     tls,
-                }) => drop(connections.spawn(boxed_client(
+                }) => spawn_client(
+                    &mut connections,
                     stream,
                     client,
                     tls,
                     disk.clone(),
                     repeats.clone(),
-                ))),
+                ),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept an NBD connection");
                     tokio::time::sleep(ACCEPT_RETRY).await;
@@ -169,17 +169,17 @@ struct Accepted {
     tls: Option<TlsAcceptor>,
 }
 
-/// The box keeps the connection's loop in this crate, which is optimised for speed. The caller is
-/// optimised for size.
+/// This keeps the connection's task in this crate, which is optimised for speed. The caller is not.
 #[inline(never)]
-fn boxed_client(
+fn spawn_client(
+    connections: &mut JoinSet<()>,
     stream: Box<dyn Stream>,
     client: String,
     tls: Option<TlsAcceptor>,
     disk: Arc<dyn Disk>,
     repeats: Option<Arc<Mutex<Repeats>>>,
-) -> BoxFuture<'static, ()> {
-    Box::pin(serve_client(stream, client, tls, disk, repeats))
+) {
+    connections.spawn(serve_client(stream, client, tls, disk, repeats));
 }
 
 async fn serve_client(
