@@ -34,7 +34,7 @@ use crate::replica::{DiskData, DiskIo, FileKind};
 
 /// Operations in flight in the ring. Further ones wait, and the replicas' own limits bound their
 /// number.
-const ENTRIES: u32 = 256;
+const ENTRIES: u32 = 1024;
 
 /// A replica that cannot get this many slots uses blocking threads, which give it the same queue
 /// depth.

@@ -281,8 +281,8 @@ async fn hung_replicas_do_not_block_the_ring_for_a_healthy_one() {
     };
     let healthy = open(0);
     healthy.size().unwrap();
-    // The ring is full after nine of them.
-    for hung in 1..=10 {
+    // The ring is full after eleven of them.
+    for hung in 1..=12 {
         let pipe = crate::store::file::path(dir.path(), replica(hung), Data);
         assert!(
             std::process::Command::new("mkfifo")
@@ -292,8 +292,8 @@ async fn hung_replicas_do_not_block_the_ring_for_a_healthy_one() {
                 .success()
         );
         let files = open(hung);
-        let first = hung as u64 * 1000;
-        for i in 1..=256 {
+        let first = hung as u64 * 10_000;
+        for i in 1..=1024 {
             engine.submit(first + i, &files, read.clone());
         }
         engine.submit(first, &healthy, read.clone());
