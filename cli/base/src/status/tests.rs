@@ -605,7 +605,7 @@ fn a_silent_gateway_is_one_finding_with_the_health_of_its_volumes() {
 
     let tank = &mut status.view.volumes[0];
     tank.export = Some("gateway-2".into());
-    tank.session = VolumeSession::default();
+    tank.session.state = SessionState::Never;
     tank.options.failover.partner = Some("gateway-1".into());
     finds(&status, Health::Waiting, &["`cluster export-volume v2`"]);
 }

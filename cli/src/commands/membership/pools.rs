@@ -196,7 +196,7 @@ async fn existing(admin: &Admin, request: &AddPool, class: PoolClass) -> Result<
     });
     let reported = view.pools.iter().filter(|it| it.node == node);
     let reported = reported.map(|it| (it.configured_name(), location_of(it), None));
-    let is_wanted_location = |location| Path::new(location) == Path::new(&wanted.location);
+    let is_wanted_location = |location: &str| Path::new(location) == Path::new(&wanted.location);
     let Some((name, location, settings)) = added.chain(reported).find(|(name, location, _)| {
         request.name.as_deref() == Some(name) || is_wanted_location(location)
     }) else {
