@@ -92,9 +92,8 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
             io_queues: plan.sessions as u16,
             ..options
         };
-        let owner = portal.nvme_owner(&options).await?;
-        let lanes = nvme::Lane::connect(owner, &options, depth, bytes, &pattern).await;
-        let lanes = lanes.map_err(|error| portal.nvme_failure(&error))?;
+        let connect = |owner| nvme::Lane::connect(owner, &options, depth, bytes, &pattern);
+        let lanes = portal.at_nvme_owner(&options, connect).await?;
         let controllers: Vec<_> = lanes.iter().map(|lane| lane.controller().clone()).collect();
         let round = measure(lanes, plan);
         for controller in controllers {
@@ -116,15 +115,14 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
 /// Connects once, and returns the number of the target's logical blocks and their size in bytes.
 pub(crate) async fn capacity(portal: &Portal) -> Outcome<(u64, u32)> {
     if let Some(options) = portal.nvme_options() {
-        let owner = portal.nvme_owner(&options).await?;
-        let controller = nvme::Controller::connect(owner, &options).await;
-        let controller = controller.map_err(|error| portal.nvme_failure(&error))?;
-        let namespace = controller.namespace();
-        controller
-            .shut_down()
-            .await
-            .map_err(|error| portal.nvme_failure(&error))?;
-        return Ok((namespace.blocks, namespace.block_len));
+        let options = &options;
+        let identify = |owner| async move {
+            let controller = nvme::Controller::connect(owner, options).await?;
+            let namespace = controller.namespace();
+            controller.shut_down().await?;
+            Ok((namespace.blocks, namespace.block_len))
+        };
+        return portal.at_nvme_owner(options, identify).await;
     }
     let lane = iscsi::Lane::connect(
         portal.addr,

@@ -85,8 +85,21 @@ impl Portal {
         [self.addr].into_iter().chain(self.partner).collect()
     }
 
-    /// The portal that serves I/O now.
-    pub(crate) async fn nvme_owner(&self, options: &Options) -> Outcome<SocketAddr> {
+    /// Runs `connect` with the portal that serves I/O. The owner may change in between, so a failure
+    /// is tried once more.
+    pub(crate) async fn at_nvme_owner<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        options: &Options,
+        connect: impl Fn(SocketAddr) -> F,
+    ) -> Outcome<T> {
+        let mut result = connect(self.nvme_owner(options).await?).await;
+        if result.is_err() && self.partner.is_some() {
+            result = connect(self.nvme_owner(options).await?).await;
+        }
+        result.map_err(|error| self.nvme_failure(&error))
+    }
+
+    async fn nvme_owner(&self, options: &Options) -> Outcome<SocketAddr> {
         if self.partner.is_none() {
             return Ok(self.addr);
         }
