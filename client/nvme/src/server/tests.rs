@@ -159,7 +159,7 @@ async fn reconnect_waits_for_the_writes_of_the_earlier_controller() {
 }
 
 #[tokio::test]
-async fn a_panic_in_a_controller_ends_the_volumes_session_and_no_other_controller() {
+async fn a_panic_in_a_controller_ends_the_volumes_session_and_not_the_subsystem() {
     with_target(0, async |target| {
         let connect = async || Controller::connect(target.addr, &Options::new(NQN)).await;
         let failing = connect().await.unwrap();
@@ -172,11 +172,10 @@ async fn a_panic_in_a_controller_ends_the_volumes_session_and_no_other_controlle
                 .is_err()
         );
         assert!(target.device.watch().borrow().gone);
-        other
-            .wait_for(|namespace| namespace.ana == Ana::Inaccessible)
-            .await
-            .unwrap();
-        assert_eq!(target.service.sessions().len(), 1);
+        // No controller outlives the session to which it was attached.
+        other.closed().await;
+        let next = connect().await.unwrap();
+        assert_eq!(next.namespace().ana, Ana::Inaccessible);
     })
     .await;
 }

@@ -143,10 +143,13 @@ async fn a_panic_at_a_front_drops_its_link_and_its_other_sessions() {
         let (link, requests) = mpsc::unbounded_channel();
         front.requests.replace(Some(link));
         let target = Target::new(iqn("tank"), Device::new());
-        let (other, ()) = tokio::join!(connect(portal), async {
-            let login = logins.recv().await.unwrap();
-            target.clone().spawn_session(login, Some(front.clone()));
-        });
+        // No owner answers, so this session waits in its first command.
+        let other =
+            spawn_local(async move { Session::connect(portal, &Options::new(iqn("tank"))).await });
+        target.spawn_session(logins.recv().await.unwrap(), Some(front.clone()));
+        while front.inboxes.borrow().is_empty() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         let initiator = Initiator {
             name: "iqn.test:failing".into(),
             alias: String::new(),
@@ -160,7 +163,7 @@ async fn a_panic_at_a_front_drops_its_link_and_its_other_sessions() {
             panic!("the session fails a check");
         });
         assert!(failed.is_err() && requests.is_closed());
-        assert!(other.read(0, 1).await.is_err());
+        assert!(other.await.unwrap().is_err());
     })
     .await;
 }
