@@ -41,9 +41,9 @@ fn usage_errors_exit_with_status_2_and_name_the_cause() {
                 "a",
                 "--floating-ip=none",
                 "--size=1G",
-                "--read-only",
+                "--no-export",
             ],
-            &["--read-only", "share"],
+            &["--no-export", "share"],
         ),
         (
             &["set-share", "a", "--allow=10.0.0/24"],

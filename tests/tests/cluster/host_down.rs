@@ -234,6 +234,10 @@ const NOT_RUN: &[(&str, &str)] = &[
     ("connect-volume", "it needs the kernel's initiators"),
     ("create-share", "it needs the kernel's NFS server"),
     ("set-share", "it needs a share"),
+    (
+        "delete-share",
+        "it needs a share, and then runs delete-volume",
+    ),
     ("unshare-volume", "it needs a share"),
     (
         "replace-disk",

@@ -251,7 +251,11 @@ fn every_creation_accepts_an_equal_object_and_refuses_another() {
         scene.ensure(&format!("create-token {line}"), &[]);
     }
 
-    let node = cluster.home("node-1").join("tls").display().to_string();
+    let node = cluster
+        .home("node-1")
+        .join("state/tls")
+        .display()
+        .to_string();
     let identity = format!("{dir}/identity");
     scene.ensure(
         &format!("create-admin {identity} --node-tls {node}"),

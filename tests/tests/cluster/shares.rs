@@ -209,6 +209,7 @@ async fn a_share_is_created_shown_and_deleted_by_commands_that_may_be_repeated()
     );
     run_during(&cluster, &create, async {
         first.announce("mount", None);
+        first.edit_mount(|mount| mount.clients = vec![[10, 0, 0, 7].into()]);
         first.serve();
     })
     .await;
@@ -245,7 +246,7 @@ async fn a_share_is_created_shown_and_deleted_by_commands_that_may_be_repeated()
         &cluster,
         "delete-share media --yes --if-exists",
         "in-use",
-        "media",
+        "NFS client 10.0.0.7",
     );
     first.report.send_replace(ShareReport::default());
     wait_for("the clients to leave", || {

@@ -152,16 +152,19 @@ fn a_failed_join_has_one_cause_and_one_step() {
     let divert = "ip address add 10.0.0.1/32 dev lo";
     hosts.ok("server2", &format!("echo '{divert}' >/run/hook"));
     let network = File::open(hosts.network_of("server2")).unwrap();
-    std::thread::spawn(move || {
+    let (sender, bound) = std::sync::mpsc::channel();
+    let impostor = std::thread::spawn(move || {
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
         let listener = wait_for("the diversion", || TcpListener::bind("10.0.0.1:7400").ok());
-        for mut connection in listener.incoming().take(1000).flatten() {
+        sender.send(listener.try_clone().unwrap()).unwrap();
+        for mut connection in listener.incoming().take(1000).map_while(Result::ok) {
             _ = connection.read(&mut [0; 1 << 14]);
         }
     });
 
     let said = site.fails(args);
-    println!("{said}");
+    rustix::net::shutdown(bound.recv().unwrap(), rustix::net::Shutdown::Both).unwrap();
+    impostor.join().unwrap();
     says(&said, &["server2: still joining after "]);
     for once in ["error:", "10.0.0.1:7400", "next:", "repeat"] {
         assert_eq!(said.matches(once).count(), 1, "{once}: {said}");
