@@ -223,7 +223,16 @@ impl Engine {
         }
     }
 
-    /// Copies a write into the page cache, unless the kernel has throttled one lately.
+    fn record_disk(&mut self, files: &FilePair) {
+        match self.disk {
+            Disk::Unknown => self.disk = Disk::One(files.device()),
+            Disk::One(device) if device != files.device() => self.disk = Disk::Several,
+            _ => {}
+        }
+    }
+
+    /// Copies a write into the page cache, unless the kernel has throttled one lately or the write
+    /// could delay another disk's replicas.
     fn write_inline(
         &mut self,
         files: &FilePair,
@@ -231,6 +240,12 @@ impl Engine {
         offset: u64,
         bytes: &[u8],
     ) -> Option<Result<DiskData, DiskError>> {
+        self.record_disk(files);
+        // A write to a file waits while its file system is frozen, or while the journal waits for
+        // a hung disk. A logical volume has neither.
+        if matches!(self.disk, Disk::Several) && !files.is_block_device() {
+            return None;
+        }
         let began = Instant::now();
         if bytes.len() > self.max_inline_write
             || self.writes_wait_until.is_some_and(|until| began < until)
@@ -257,11 +272,7 @@ impl Engine {
         if !matches!(io, DiskIo::Sync { .. } | DiskIo::Commit { .. }) || files.is_for_area(&io) {
             return self.dispatch(number, files.clone(), io);
         }
-        match self.disk {
-            Disk::Unknown => self.disk = Disk::One(files.device()),
-            Disk::One(device) if device != files.device() => self.disk = Disk::Several,
-            _ => {}
-        }
+        self.record_disk(files);
         if let Some(Queued {
             number: first,
             files: held,

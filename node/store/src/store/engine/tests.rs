@@ -259,6 +259,21 @@ async fn no_inline_sync_with_replicas_on_several_disks() {
     assert!(ended.is_empty(), "the sync ran inline");
 }
 
+#[tokio::test]
+async fn no_inline_write_to_a_file_with_replicas_on_several_disks() {
+    let dir = tempfile::tempdir().unwrap();
+    let replica = ReplicaId(Uuid::from_u128(1));
+    let (files, _) = FilePair::open(dir.path(), replica, Layout::new(600), true).unwrap();
+    files.size().unwrap();
+    let is_inline_after = |device| {
+        let mut engine = Engine::start(EngineKind::Blocking).unwrap();
+        engine.disk = Disk::One(device);
+        engine.write_inline(&files, Data, 0, &[7; 4096]).is_some()
+    };
+    assert!(is_inline_after(files.device()));
+    assert!(!is_inline_after(files.device() + 1));
+}
+
 /// A read from an empty pipe stands in for a hung disk.
 #[tokio::test]
 async fn hung_replicas_do_not_block_the_ring_for_a_healthy_one() {
