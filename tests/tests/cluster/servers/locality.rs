@@ -209,12 +209,12 @@ fn a_guest_that_leaves_a_host_in_maintenance_keeps_a_path_to_each_gateway() {
     site.wait_redundant("server1");
     let source = Guest::on(&site, 1);
     let _local = start_guest(&site, &source);
+    let _distant = source.log_in("guest", "10.0.0.2");
     site.wait(
         "server1",
-        "cluster maintenance server1 on | grep 'stopped safely'",
+        "cluster maintenance server1 on | grep 'can be stopped safely'",
     );
     assert_eq!(site.pair("guest"), "21");
-    let _at_owner = source.log_in("guest", "10.0.0.2");
     site.activate(3, true);
     assert_eq!(site.pair("guest"), "23");
 
