@@ -125,7 +125,8 @@ pub fn near_move(
 
 /// The former partner, if it should return because the target of a migration leaves. The source
 /// still tries its path to that gateway, but a volume never gets a partner that is down, nor a
-/// worse one.
+/// worse one. Maintenance does not count, because the source would lack the portal of the target's
+/// gateway long after the maintenance has ended.
 pub fn partner_to_restore<'a>(status: &ClusterStatus, volume: &'a VolumeInfo) -> Option<&'a str> {
     let migration = volume.options.locality.migration.as_ref()?;
     let former = migration.former_partner.as_str();
@@ -134,7 +135,12 @@ pub fn partner_to_restore<'a>(status: &ClusterStatus, volume: &'a VolumeInfo) ->
         return None;
     }
     let verdicts = judge(&status.view, &status.network);
-    let is_good = |gateway| is_gateway_up(status, gateway) && is_fit(&verdicts, gateway);
+    let shutting_down = &status.view.membership.shutting_down;
+    let is_good = |gateway: &str| {
+        is_gateway_up(status, gateway)
+            && verdicts.gateway(gateway) == Verdict::Sound
+            && !shutting_down.contains(&Principal::Gateway(gateway.to_owned()))
+    };
     let is_no_worse = is_good(former) || !is_good(&migration.partner);
     (is_gateway_up(status, former) && is_no_worse).then_some(former)
 }

@@ -238,12 +238,27 @@ fn restored_after(change: fn(&mut ClusterStatus)) -> Option<String> {
     partner_to_restore(&status, &status.view.volumes[0]).map(str::to_owned)
 }
 
+fn shut_down_former_partner(status: &mut ClusterStatus) {
+    let gateway = Principal::Gateway("gateway-2".into());
+    status.view.membership.shutting_down.insert(gateway);
+}
+
+#[test]
+fn a_cancelled_migration_restores_a_partner_in_maintenance() {
+    let restored = restored_after(|status| status.view.healing.maintenance.extend([NodeId(2)]));
+    assert_eq!(restored.unwrap(), "gateway-2");
+}
+
 #[test]
 fn a_cancelled_migration_restores_no_partner_that_is_down_or_worse() {
     assert_eq!(restored_after(|_| {}).unwrap(), "gateway-2");
-    let changes: [fn(&mut ClusterStatus); 4] = [
+    let changes: [fn(&mut ClusterStatus); 5] = [
         |status| status.gateways[1].heard_unix_ms = None,
-        |status| status.view.healing.maintenance.extend([NodeId(2)]),
+        shut_down_former_partner,
+        |status| {
+            let gateway = Principal::Gateway("gateway-2".into());
+            cut(status, gateway, 1, Port::Data);
+        },
         |status| tank(status).export = Some("gateway-2".into()),
         |status| tank(status).options.failover.partner = None,
     ];
@@ -251,7 +266,7 @@ fn a_cancelled_migration_restores_no_partner_that_is_down_or_worse() {
         assert_eq!(restored_after(change), None, "case {case}");
     }
     let instead_of_a_crashed_target = restored_after(|status| {
-        status.view.healing.maintenance.insert(NodeId(2));
+        shut_down_former_partner(status);
         status.gateways[2].heard_unix_ms = None;
     });
     assert_eq!(instead_of_a_crashed_target.unwrap(), "gateway-2");

@@ -217,6 +217,10 @@ fn a_guest_that_leaves_a_host_in_maintenance_keeps_a_path_to_each_gateway() {
     assert_eq!(site.pair("guest"), "21");
     site.activate(3, true);
     assert_eq!(site.pair("guest"), "23");
+    site.deactivate(3);
+    assert_eq!(site.pair("guest"), "21", "the migration was cancelled");
+    site.activate(3, true);
+    assert_eq!(site.pair("guest"), "23");
 
     // The source knows only the portals of the former gateways.
     let redirected = source.log_in("guest", "10.0.0.1");
