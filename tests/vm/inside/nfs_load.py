@@ -153,8 +153,10 @@ def lose_replies():
         others = {"rename": ["new"], "unlink": [], "set": ["old"], "unset": ["old"]}
         expected = others.get(name, ["new", "old"])
         assert sorted(os.listdir(f"{OWN}/{name}")) == expected, name
-    assert os.listxattr(f"{OWN}/set/old") == ["user.a"]
-    assert os.listxattr(f"{OWN}/unset/old") == []
+    # The client also lists the file's ACL as an attribute.
+    for name, expected in (("set", {"user.a"}), ("unset", set())):
+        found = set(os.listxattr(f"{OWN}/{name}/old"))
+        assert found - {"system.nfs4_acl"} == expected, found
 
 
 os.makedirs(OWN, exist_ok=True)
