@@ -18,6 +18,8 @@ const REPLY: u32 = 1;
 const COMPOUND: [u32; 4] = [2, 100_003, 4, 1];
 const AUTH_NONE: u32 = 0;
 const AUTH_SYS: u32 = 1;
+/// The longest host name in AUTH_SYS credentials (RFC 5531, appendix A).
+const MAX_HOST_NAME_BYTES: usize = 255;
 const NOBODY: u32 = 65_534;
 const MINOR_VERSION: u32 = 1;
 /// The RPC version, and the program, version and procedure of NULL.
@@ -154,13 +156,24 @@ impl Message {
     /// Whether a call has AUTH_NONE or AUTH_SYS. nfsd closes the connection of a call that ends
     /// before its credentials, or that tries Kerberos or TLS.
     pub fn has_plain_credentials(&self) -> bool {
-        let kind = || {
-            let (_, mut reader) = self.header(CALL)?;
-            reader.skip_words(COMPOUND.len() as u32)?;
-            let kind = reader.word()?;
-            reader.opaque().map(|_| kind)
-        };
-        matches!(kind(), Some(AUTH_NONE | AUTH_SYS))
+        matches!(self.credentials(), Some((AUTH_NONE | AUTH_SYS, _)))
+    }
+
+    /// The host name in a call's AUTH_SYS credentials.
+    pub(crate) fn host_name(&self) -> Option<&[u8]> {
+        let (_, body) = self.credentials().filter(|(kind, _)| *kind == AUTH_SYS)?;
+        let mut reader = Reader::new(body);
+        // The stamp.
+        reader.word()?;
+        let name = reader.opaque()?;
+        (name.len() <= MAX_HOST_NAME_BYTES).then_some(name)
+    }
+
+    /// The kind and the body of a call's credentials.
+    fn credentials(&self) -> Option<(u32, &[u8])> {
+        let (_, mut reader) = self.header(CALL)?;
+        reader.skip_words(COMPOUND.len() as u32)?;
+        Some((reader.word()?, reader.opaque()?))
     }
 
     /// `None` unless it is a COMPOUND call of NFS 4.1 or 4.2.

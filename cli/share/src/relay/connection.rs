@@ -18,6 +18,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::access::{Access, Refusal};
+use super::names::Creator;
 use super::{HUNG_MS, Relay, is_suspect, own_calls};
 use crate::blocking;
 use crate::nfs::call::{Call, SessionId};
@@ -239,12 +240,16 @@ impl Connection {
         let relay = &self.relay;
         relay.locks.lock(&call.names).await;
         let name = &call.names[0];
+        let creator = Creator {
+            address: self.client,
+            host_name: message.host_name().map(<[u8]>::to_vec),
+        };
         if let Some((offset, _)) = call.verifier
             && let Some(first) =
                 relay
                     .creations
                     .borrow_mut()
-                    .first_verifier(now_ms(), self.client, name)
+                    .first_verifier(now_ms(), &creator, name)
         {
             message.patch(offset, &first);
         }
@@ -270,13 +275,8 @@ impl Connection {
                 Err(_) => own_calls::repeat(relay, &message).await?,
             };
             if let Some((_, verifier)) = call.verifier {
-                relay.creations.borrow_mut().on_reply(
-                    now_ms(),
-                    self.client,
-                    name,
-                    verifier,
-                    status,
-                );
+                let mut creations = relay.creations.borrow_mut();
+                creations.on_reply(now_ms(), creator, name, verifier, status);
             }
         }
         if let Some(mut entry) = entry {

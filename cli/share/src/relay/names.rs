@@ -39,6 +39,13 @@ impl NameLocks {
     }
 }
 
+/// The client that creates a file. Clients behind NAT share an address, but not a host name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Creator {
+    pub address: IpAddr,
+    pub host_name: Option<Vec<u8>>,
+}
+
 struct Interrupted {
     verifier: Verifier,
     until_ms: u64,
@@ -49,24 +56,30 @@ struct Interrupted {
 /// nfsd stores the verifier in the new file, and so recognises a repetition. Linux retransmits the
 /// call, learns that its session is gone, and then repeats the creation with another verifier.
 #[derive(Default)]
-pub struct Creations(BTreeMap<(IpAddr, Name), Interrupted>);
+pub struct Creations(BTreeMap<(Creator, Name), Interrupted>);
 
 impl Creations {
     /// The verifier of the creation that this client repeats.
-    pub fn first_verifier(&mut self, now_ms: u64, client: IpAddr, name: &Name) -> Option<Verifier> {
+    pub fn first_verifier(
+        &mut self,
+        now_ms: u64,
+        creator: &Creator,
+        name: &Name,
+    ) -> Option<Verifier> {
         self.0.retain(|_, it| now_ms < it.until_ms);
-        self.0.get(&(client, name.clone())).map(|it| it.verifier)
+        let key = (creator.clone(), name.clone());
+        self.0.get(&key).map(|it| it.verifier)
     }
 
     pub fn on_reply(
         &mut self,
         now_ms: u64,
-        client: IpAddr,
+        creator: Creator,
         name: &Name,
         verifier: Verifier,
         status: Option<u32>,
     ) {
-        let key = (client, name.clone());
+        let key = (creator, name.clone());
         match status {
             Some(status::BADSESSION) if self.0.len() < MAX_VERIFIERS => {
                 let until_ms = now_ms + VERIFIER_LIFETIME_MS;

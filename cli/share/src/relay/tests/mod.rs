@@ -454,6 +454,33 @@ fn interrupted_creation_keeps_its_verifier_until_it_has_a_result() {
 }
 
 #[test]
+fn clients_behind_one_address_keep_their_own_verifiers() {
+    const HOST_NAME_OFFSET: usize = 44;
+    run(async {
+        let rig = Rig::start(&Memory::default()).await;
+        let mut ends = rig.connect().await;
+        for (sent, host, passed, status) in [
+            (1u8, b"left", 1, status::BADSESSION),
+            (2, b"next", 2, status::BADSESSION),
+            (3, b"next", 2, status::OK),
+            (4, b"left", 1, status::OK),
+        ] {
+            let id = u32::from(sent);
+            let open = |verifier: u8| {
+                let request = Request::Open(b'a', READ_WRITE | NO_DELEGATION, [verifier; 8]);
+                let mut call = request.call(id);
+                call.patch(HOST_NAME_OFFSET, host);
+                assert_eq!(call.host_name(), Some(&host[..]));
+                call
+            };
+            let received = ends.call(&open(sent)).await;
+            assert_eq!(received, Some(open(passed)), "call {id}");
+            assert!(ends.reply(id, status).await);
+        }
+    });
+}
+
+#[test]
 fn creation_and_reclaim_decline_delegations() {
     const NO_CREATE: u32 = 0;
     const CLAIM_PREVIOUS: [u32; 2] = [1, 0];
