@@ -31,7 +31,13 @@ has_attributes() {
 
 has_no_server() { ! pgrep -x 'nfsd|nfsdcld|md99-nfs-relay' && ! compgen -G '/sys/class/nvme/*'; }
 
-replayed_changes() { journalctl -u md99-shares | grep -c 'the previous server had made' || true; }
+# The log has at most five equal lines a minute, and counts the others when that minute ends.
+replayed_changes() {
+    journalctl -u md99-shares | sed -nE '/the previous server had made/ { s/.* suppressed=([0-9]+) .*/\1/p; t; s/.*/1/p }' |
+        awk '{ sum += $1 } END { print sum + 0 }'
+}
+
+has_replayed() { [ "$(replayed_changes)" = "$1" ]; }
 
 refused_clients() { journalctl -u md99-shares | grep -c 'NFS client refused' || true; }
 
