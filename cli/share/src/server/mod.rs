@@ -88,6 +88,7 @@ impl From<Failure> for Fault {
 /// Serves the share until the server fails or is stopped.
 pub async fn run(server: Arc<Server>) -> Result<(), Fault> {
     tracing::info!(share = server.order.name, "starting the share's server");
+    let mut is_prepared = false;
     let ended = async {
         let address = host::floating_address(&server.order).await?;
         let disk = tokio::select! {
@@ -95,10 +96,17 @@ pub async fn run(server: Arc<Server>) -> Result<(), Fault> {
             () = server.stopped() => return Ok(()),
             disk = server.prepare(address.as_ref()) => disk?,
         };
+        is_prepared = true;
         Ok(server.serve(disk, address.as_ref()).await?)
     };
     let ended: Result<(), Fault> = ended.await;
-    let disconnected = volume::disconnect(&server.order).await;
+    let disconnected = if is_prepared {
+        volume::disconnect(&server.order).await
+    } else {
+        // A read, `mkfs.ext4` or `e2fsck` may have commands in flight. If the connection ended during
+        // an orderly disconnection, the kernel would wait for their timeout.
+        volume::fail_io(&server.order).await
+    };
     server.reporter.edit(|report| report.mount = None);
     ended.and(disconnected.map_err(Fault::from))
 }
