@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The hosts' side of tests/vm/upgrade. The iSCSI writer is that of multipath.sh.
+# The hosts' side of tests/vm/upgrade. The iSCSI writer is that of multipath.sh, and the share's workers are in nfs_load.py.
 # shellcheck source=tests/vm/inside/multipath.sh
 . inside/multipath.sh
 
@@ -10,6 +10,8 @@ export LOAD_PAUSE_S=3
 NVME_MIB=16
 # An upgrade of emulated hosts, or a throttled backup, may take this long.
 LONG_TIMEOUT_S=3000
+SHARE_ADDRESS=10.0.0.50
+SHARE_MOUNT=/srv/share
 
 # in_background FUNCTION: its output goes to FUNCTION.log, and its exit status to FUNCTION.status.
 in_background() {
@@ -57,7 +59,7 @@ start_writer() {
     connect fast >nvme-device
     : >nvme-written
     in_background nvme_load
-    await_steady_state
+    await nvme_has_written 1
 }
 
 # Verifies each MiB just before it overwrites it, and all of them once `stop` exists.
@@ -83,6 +85,55 @@ nvme_has_written() {
 }
 
 has_both_nvme_paths() { [ "$(cat /sys/class/nvme/*/state | xargs)" = 'live live' ]; }
+
+mount_share() { mount --mkdir -t nfs4 $SHARE_ADDRESS:/ $SHARE_MOUNT; }
+
+start_share() {
+    cluster create-share home --size 64M --stripes 1 --node-timeout 4000 --gateway server2-gw --gateway server3-gw \
+        --floating-ip $SHARE_ADDRESS/24 --allow 10.0.0.0/24
+    mount_share
+    : >events
+    # The workers expect the share at /mnt, where the iSCSI volume is, so they get their own mount namespace.
+    systemd-run --quiet --same-dir --unit share-load unshare --mount \
+        sh -c "umount /mnt && mount --bind $SHARE_MOUNT /mnt && exec python3 inside/nfs_load.py holder writer"
+    await_steady_state
+}
+
+share_is_served_by() {
+    cluster list-shares --json | jq -e --arg owner "$1" '.shares[] | select(.name == "home") | .state == "served" and .owner == $owner'
+}
+
+# The holder writes under its lock, and the writer reads back all that it has written. Each then removes its file.
+await_share_progress() {
+    touch {holder,writer}.asked
+    await share_load_has_answered
+}
+
+# A worker logs a fault before it answers, so the log is read last.
+share_load_has_answered() {
+    local unanswered
+    unanswered=$(find . -maxdepth 1 -name '*.asked')
+    if grep -m 5 FAULT events; then fail "the share's load has seen a fault"; fi
+    systemctl --quiet is-active share-load || fail "the share's load ended: $(journalctl --no-pager -n 20 -u share-load)"
+    [ -z "$unanswered" ]
+}
+
+# The share's server must still know the lock of the other host.
+lock_is_refused() {
+    mount_share
+    refused BlockingIOError python3 -c \
+        "import fcntl; file = open('$SHARE_MOUNT/lock', 'r+'); fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    umount $SHARE_MOUNT
+}
+
+stop_and_verify_share() {
+    await_share_progress
+    systemctl stop share-load
+    cat events
+    if grep -q FAULT events; then fail "the share's load has seen a fault"; fi
+    echo "$(stat -c %s "$SHARE_MOUNT/$HOSTNAME/data") bytes were written"
+    umount $SHARE_MOUNT
+}
 
 # The gateway's unit can write only to its state directory.
 add_backup_repository() {
@@ -130,15 +181,20 @@ verify_backups() {
     cluster verify-repository store
 }
 
+await_all_loads() {
+    await_progress
+    await nvme_has_written $(($(wc -l <nvme-written) + 2))
+    await_share_progress
+}
+
 await_steady_state() {
     await is_complete
     await has_paths 2
     await has_both_nvme_paths
-    await_progress
-    await nvme_has_written $(($(wc -l <nvme-written) + 2))
+    await_all_loads
 }
 
-daemons() { systemctl show -p Id -p InvocationID md99-node md99-gateway; }
+daemons() { systemctl show -p Id -p InvocationID md99-node md99-gateway md99-shares; }
 
 record_daemons() { daemons >recorded; }
 
@@ -179,11 +235,14 @@ add_apt_source() {
     echo "deb [signed-by=/srv/apt/$1.asc] file:/srv/apt ./" >/etc/apt/sources.list.d/md99.list
 }
 
+unit_state() { systemctl show --value -p ActiveState "$1"; }
+
 # runs_the_new_package VERSION
 runs_the_new_package() {
     local unit pid
     equal 'installed version' "$(dpkg-query --show --showformat '${Version}' md99 | sed 's/-[^-]*$//')" "$1"
-    for unit in md99-node md99-gateway; do
+    equal 'state of md99-shares' "$(unit_state md99-shares)" "$(unit_state md99-gateway)"
+    for unit in md99-node md99-gateway md99-shares; do
         pid=$(systemctl show --value -p MainPID $unit)
         # A replaced file's link ends in "(deleted)".
         [ "$pid" = 0 ] || equal "program of $unit" "$(readlink "/proc/$pid/exe")" /usr/bin/md99
