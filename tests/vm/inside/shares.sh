@@ -61,6 +61,12 @@ add_user_of_many_groups() {
     for group in {2001..2020}; do echo "group$group:x:$group:many"; done >>/etc/group
 }
 
+# delay_lookups SECONDS
+delay_lookups() {
+    mv /usr/bin/id /usr/bin/id.real
+    printf '%s\n' '#!/bin/sh' "[ \"\$1\" != -G ] || sleep $1" 'exec id.real "$@"' | install /dev/stdin /usr/bin/id
+}
+
 # nfsd then asks for the user's groups again.
 hide_user_of_many_groups() {
     sed -i '/^many:/d' /etc/passwd
@@ -128,6 +134,15 @@ take_pause() {
 
 # as_user ID COMMAND...: runs it in the groups 2001 to 2020.
 as_user() { setpriv --reuid "$1" --regid "$1" --groups "$(seq -s , 2001 2020)" "${@:2}"; }
+
+# Holds the lock until /tmp/held is removed.
+hold_lock() { as_user 2000 flock /mnt/locked timeout 300 sh -c 'touch /tmp/held; while [ -e /tmp/held ]; do sleep 1; done'; }
+
+try_lock() {
+    local status=0
+    as_user 2000 flock --nonblock --conflict-exit-code 9 /mnt/locked echo free || status=$?
+    if [ $status = 9 ]; then echo busy; else return $status; fi
+}
 
 # NFS 4.1 would refuse the first two steps, and send the copy through this host.
 uses_nfs_4_2() {

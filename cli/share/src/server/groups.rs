@@ -21,7 +21,9 @@ use crate::{Attempt, sys};
 const LIFETIME_S: u64 = 600;
 /// The same for a user whose groups are not known.
 const UNKNOWN_LIFETIME_S: u64 = 30;
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+/// A directory client needs up to 10 s to give up on a dead server. A reclaim that waits for the
+/// lookup must still end within the lease (F6).
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 /// Further lookups wait.
 const MAX_LOOKUPS: usize = 8;
 /// Further groups are left out. The kernel takes a line of less than 32 KiB.
