@@ -19,8 +19,7 @@ const FIRST_RELEASES: [(FeatureLevel, Release); 7] = [
     (FeatureLevel::SNAPSHOTS, [0, 4, 0]),
     (FeatureLevel::TENANT_LIMITS, [0, 5, 0]),
     (FeatureLevel::LAYOUT_7, [0, 6, 0]),
-    // No release has this level yet, so this is the version of the builds that have it.
-    (FeatureLevel::JOINT_SHUTDOWN, [0, 6, 0]),
+    (FeatureLevel::JOINT_SHUTDOWN, [0, 7, 0]),
 ];
 
 /// Refuses packages of several releases, and a release that cannot run at the cluster's feature
