@@ -15,14 +15,6 @@ wipe() {
     vgremove --force --force --yes vg1
 }
 
-# set_members ADDRESS...
-set_members() {
-    local list
-    printf -v list '"%s", ' "$@"
-    sed -i "s/^members = .*/members = [${list%, }]/" /etc/md99/{cluster,gateway}.toml
-    sync -f /
-}
-
 has_three_voters() {
     cluster status --json | jq -e '([.members[] | select(.voter and .up)] | length) == 3 and (.pools | length) >= 3'
 }
