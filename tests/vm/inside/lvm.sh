@@ -172,3 +172,6 @@ delete_removes_only_our_volumes() {
     sha256sum -c foreign.sha256
     equal 'remaining logical volumes' "$(lv_field lv_full_name | xargs)" 'a/foreign c/pool'
 }
+
+# A failed internal check ends no daemon, so only the logs show it.
+no_daemon_has_panicked() { ! grep -ra --include=log 'panicked at' "$DEV_DIR" || fail "a daemon has panicked"; }
