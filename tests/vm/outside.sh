@@ -97,3 +97,6 @@ roles_swap() {
     cluster export-volume tank --gateway "$(other_than "$(owner)")"
     guest await_progress
 }
+
+# A failed internal check ends no daemon, so only the logs show it.
+no_daemon_has_panicked() { ! grep -a 'panicked at' "$dir"/{node,witness,gateway}-?.log || die "a daemon has panicked"; }
