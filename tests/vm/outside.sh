@@ -99,4 +99,8 @@ roles_swap() {
 }
 
 # A failed internal check ends no daemon, so only the logs show it.
-no_daemon_has_panicked() { ! grep -a 'panicked at' "$dir"/{node,witness,gateway}-?.log || die "a daemon has panicked"; }
+no_daemon_has_panicked() {
+    local status=0
+    grep -a 'panicked at' "$dir"/*-[0-9].log || status=$?
+    [ $status = 1 ]
+}

@@ -174,4 +174,8 @@ delete_removes_only_our_volumes() {
 }
 
 # A failed internal check ends no daemon, so only the logs show it.
-no_daemon_has_panicked() { ! grep -ra --include=log 'panicked at' "$DEV_DIR" || fail "a daemon has panicked"; }
+no_daemon_has_panicked() {
+    local status=0
+    grep -a 'panicked at' "$DEV_DIR"/*/log || status=$?
+    equal 'the status of grep' $status 1
+}
