@@ -233,15 +233,23 @@ pub fn start(how: &Start<'_>) -> Outcome<Identity> {
 }
 
 /// A command that leaves the terminal's session before it executes, so that Ctrl-C cannot kill it
-/// while it starts.
+/// while it starts. It inherits none of the caller's further descriptors, which may be locks, or
+/// pipes whose readers wait for their end.
 #[expect(
     unsafe_code,
     reason = "std has no stable way to start a process in a new session"
 )]
 fn detached(executable: &Path) -> Command {
     let mut command = Command::new(executable);
-    // SAFETY: `setsid` is async-signal-safe, and the closure does not allocate.
-    unsafe { command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?)) };
+    // SAFETY: both calls are async-signal-safe, and the closure does not allocate.
+    unsafe {
+        command.pre_exec(|| {
+            // Before Linux 5.11 this fails, and the descriptors stay open.
+            let flags = libc::CLOSE_RANGE_CLOEXEC;
+            libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, flags);
+            Ok(rustix::process::setsid().map(drop)?)
+        })
+    };
     command
 }
 
@@ -280,7 +288,18 @@ fn executable() -> Outcome<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
+
     use super::*;
+
+    #[test]
+    fn a_daemon_inherits_no_further_descriptor() {
+        let inheritable = rustix::io::dup(File::open("/dev/null").unwrap()).unwrap();
+        let path = format!("/proc/self/fd/{}", inheritable.as_raw_fd());
+        let has_it = |mut test: Command| test.args(["-e", &path]).status().unwrap().success();
+        assert!(has_it(Command::new("test")));
+        assert!(!has_it(detached(Path::new("test"))));
+    }
 
     #[test]
     fn a_reused_pid_counts_as_down_and_gets_no_signal() {
