@@ -38,7 +38,7 @@ pub enum Error {
     #[error("bucket {0} does not exist; create it, or check the name and the endpoint")]
     NoBucket(String),
     #[error(
-        "{0} holds no repository; check the location, or create one with `cluster add-repository`"
+        "{0} holds no repository; check the location and its mount, or create one with `cluster add-repository`"
     )]
     NoRepository(String),
     /// A repository that the cluster has used is no longer at its location.
