@@ -75,6 +75,13 @@ provide_cargo_deb() {
     ! is_root || have cargo-deb || cargo install --locked cargo-deb
 }
 
+# What a kubelet needs, on the host or in a guest.
+provide_kubernetes() {
+    provide socat:socat containerd:containerd runc:runc etcd:etcd-server busybox:busybox-static
+    [ -d /usr/lib/cni ] || install containernetworking-plugins || true
+    provide_helm
+}
+
 provide_tofu() {
     local prefix=$cache/md99-tofu
     if have tofu || ! have micromamba; then return; fi
@@ -103,7 +110,7 @@ long_test() {
             can_boot_debian "$1" release-files lintian ansible-playbook python3 && step "$1" tests/vm/deployment
             ;;
         upgrade)
-            provide gpg:gpg gpg-agent:gpg-agent zstd:zstd
+            provide gpg:gpg gpg-agent:gpg-agent
             provide_cargo_deb
             can_boot_debian "$1" release-files git history dpkg-shlibdeps cargo-deb faketime && step "$1" tests/vm/upgrade
             ;;
@@ -133,7 +140,6 @@ long_test() {
             can_boot_debian "$1" jq && step "$1" with_program "tests/vm/$1"
             ;;
         bootstrap | shutdown)
-            provide zstd:zstd faketime:faketime
             can_boot_debian "$1" zstd faketime && step "$1" with_program "tests/vm/$1"
             ;;
         recovery)
@@ -141,7 +147,7 @@ long_test() {
             can_boot_debian "$1" minio jq debugfs && step "$1" with_program tests/vm/recovery
             ;;
         libvirt)
-            provide libvirtd:libvirt-daemon virsh:libvirt-clients syslinux:syslinux mcopy:mtools mkfs.fat:dosfstools
+            provide libvirtd:libvirt-daemon virsh:libvirt-clients syslinux:syslinux mcopy:mtools mkfs.fat:dosfstools openssl:openssl
             can "$1" root qemu-iscsi qemu-system-x86_64 kernel libvirtd virsh syslinux mcopy mkfs.fat jq &&
                 step "$1" with_program tests/vm/libvirt
             ;;
@@ -150,25 +156,21 @@ long_test() {
             can_boot_debian "$1" jq perl-tls && step "$1" with_program tests/vm/proxmox
             ;;
         nvme | csi | shares)
-            provide zstd:zstd protoc:protobuf-compiler
+            provide protoc:protobuf-compiler
             can_boot_debian "$1" jq curl zstd protoc && step "$1" with_program "tests/vm/$1"
             ;;
         kubernetes)
-            provide socat:socat containerd:containerd runc:runc etcd:etcd-server zstd:zstd
-            provide_helm
+            provide_kubernetes
             can_boot_debian "$1" sidecars history kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat \
                 faketime && step "$1" with_program tests/vm/kubernetes
             ;;
         kubernetes-upgrade)
-            provide socat:socat containerd:containerd runc:runc etcd:etcd-server zstd:zstd
-            provide_helm
+            provide_kubernetes
             can_boot_debian "$1" sidecars history loop cgroup-v1 kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat &&
                 step "$1" with_program tests/vm/kubernetes-upgrade
             ;;
         kubernetes-members)
-            provide containerd:containerd runc:runc etcd:etcd-server busybox:busybox-static
-            [ -d /usr/lib/cni ] || install containernetworking-plugins || true
-            provide_helm
+            provide_kubernetes
             can "$1" root loop cgroup-v1 history qemu-iscsi kube-apiserver kubelet kubectl helm containerd runc etcd curl jq python3 &&
                 step "$1" with_program tests/kubernetes/run --seed $RANDOM
             ;;
@@ -252,6 +254,8 @@ long_tests() {
     fi
     provide_toolchain
     provide_system_tools
+    # The guests' kernel 6.12 is compressed with it.
+    provide zstd:zstd
     for name in "${names[@]}"; do run_and_record "$name"; done
     echo "tests/run: the results are in $RESULTS"
 }
