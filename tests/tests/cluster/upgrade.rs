@@ -254,6 +254,19 @@ async fn a_crashed_cluster_of_0_6_0_keeps_every_byte_and_its_background_share() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_cluster_of_0_7_0_keeps_every_byte_and_its_shutdown_wait() {
+    let Some(cluster) = unpack_fixture("0.7.0") else {
+        return;
+    };
+    cluster.dev_up(&[]);
+    cluster.ok(&["export-volume", "archive"]);
+    check_every_byte(&cluster, 0).await;
+    assert_eq!(status(&cluster)["feature_level"], 7);
+    let settings = cluster.json(&["set-cluster", "--rebuild-limit", "none", "--json"]);
+    assert_eq!(settings["shutdown_wait_ms"], 7 * 60 * 1000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_replayed() {
     let Some(cluster) = unpack_fixture("layout-5") else {
         return;
