@@ -140,15 +140,24 @@ pub(super) fn end_all(prefix: &str) {
     }
 }
 
+/// Skips the calling test otherwise.
+#[cfg(test)]
+pub(crate) fn has_directory() -> bool {
+    oracle::skip::can(DIR.is_some(), "root, or XDG_RUNTIME_DIR")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_generation_lasts_until_it_is_ended() {
+        if !has_directory() {
+            return;
+        }
         let key = format!("test-{}", std::process::id());
         let first = current(&key);
-        assert_ne!(first, UNKNOWN, "the tests need a writable /run");
+        assert_ne!(first, UNKNOWN);
         assert_eq!(current(&key), first);
         end(&key);
         let second = current(&key);
@@ -164,6 +173,9 @@ mod tests {
     /// cache does not.
     #[test]
     fn a_generation_depends_on_the_boot_id() {
+        if !has_directory() {
+            return;
+        }
         let key = format!("test-boot-{}", std::process::id());
         let generation = current(&key);
         let number = std::fs::read(path(&key).expect("there is a directory")).expect("it was made");

@@ -187,6 +187,9 @@ mod tests {
 
     #[test]
     fn an_empty_directory_has_one_owner_under_any_path() {
+        if !crate::store::era::has_directory() {
+            return;
+        }
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("dir");
         let link = home.path().join("link");

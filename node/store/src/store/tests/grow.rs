@@ -204,6 +204,9 @@ fn a_file_grows_but_does_not_shrink() {
 
 #[test]
 fn growing_ends_the_page_cache_generation() {
+    if !cache_generation::has_directory() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let open = |blocks| {
         open_in_directory(
