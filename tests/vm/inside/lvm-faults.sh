@@ -188,10 +188,13 @@ begin_delete() {
     await_first_change $((3 * STRIPES))
 }
 
+has_no_volumes() { cluster status --json | jq -e '.volumes == []'; }
+
 delete_completes() {
     resume
     await has_no_replicas
-    equal volumes "$(cluster status --json | jq -c .volumes)" '[]'
+    # Raft learns of each removal after it has happened.
+    await has_no_volumes
     sha256sum -c foreign.sha256
 }
 
