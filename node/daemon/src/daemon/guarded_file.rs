@@ -30,6 +30,18 @@ pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
+/// Returns true if the copy is damaged, and what is left of it does not vouch for the file.
+pub(super) fn may_be_damaged(path: &Path) -> bool {
+    let Ok(copy) = file::read(copy_path(path)) else {
+        return false;
+    };
+    let agrees = |contents: Vec<u8>| {
+        let hash = blake3::hash(&contents).to_hex();
+        copy.starts_with(hash.as_bytes()) || copy.get(hash.len() + 1..) == Some(&contents)
+    };
+    intact_copy(path).is_none() && !file::read(path).is_ok_and(agrees)
+}
+
 /// Makes `contents` durable. If they are unchanged this succeeds on a full disk too.
 pub(super) fn store(path: &Path, contents: &[u8]) -> io::Result<()> {
     let is_stored = file::read(path).is_ok_and(|old| old == contents);

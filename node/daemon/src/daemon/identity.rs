@@ -209,8 +209,24 @@ fn invalid(config: &NodeConfig, why: impl ToString) -> DaemonError {
     }
 }
 
-/// The identity from the directory or the configuration. If both have one, they must agree.
+/// The identity from the directory or the configuration. If both have one, they must agree, unless
+/// both of the directory's copies are damaged.
 pub(super) fn load(config: &NodeConfig) -> Result<Option<Identity>, DaemonError> {
+    match (load_undamaged(config), &config.cluster) {
+        (
+            Err(error @ (DaemonError::Identity { .. } | DaemonError::Foreign { .. })),
+            Some(cluster),
+        ) if guarded_file::may_be_damaged(&config.dir.join(FILE)) => {
+            // The log names its owner too, so this fails in another member's directory.
+            VoterStore::open(&config.dir.join(LOG_FILE), cluster.id, config.id)?;
+            tracing::warn!("{error}; its copy is damaged too, so the configuration replaces both");
+            Ok(Some(Identity::fixed(config.id, cluster.clone())))
+        }
+        (loaded, _) => loaded,
+    }
+}
+
+fn load_undamaged(config: &NodeConfig) -> Result<Option<Identity>, DaemonError> {
     match (
         read_own(config, config.cluster.as_ref())?,
         config.cluster.clone(),
@@ -449,5 +465,50 @@ mod tests {
             join(&config, &other),
             Err(DaemonError::Foreign { .. })
         ));
+    }
+
+    /// A directory that member 1 has used, and its configuration, which defines the cluster.
+    fn used_directory() -> (tempfile::TempDir, NodeConfig) {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster: ClusterDefinition = serde_json::from_str(CLUSTER).unwrap();
+        VoterStore::open(&dir.path().join(LOG_FILE), cluster.id, NodeId(1)).unwrap();
+        let config = NodeConfig {
+            dir: dir.path().into(),
+            cluster: Some(cluster),
+            ..NodeConfig::parse(GOOD).unwrap()
+        };
+        load(&config).unwrap().unwrap().store(dir.path()).unwrap();
+        (dir, config)
+    }
+
+    fn replace_in(path: &Path, old: &str, new: &str) {
+        let text = std::fs::read_to_string(path).unwrap();
+        assert!(text.contains(old));
+        std::fs::write(path, text.replace(old, new)).unwrap();
+    }
+
+    #[test]
+    fn the_configuration_replaces_two_damaged_copies() {
+        for (old, new) in [("{", "["), ("4d", "4e"), ("\"id\": 1", "\"id\": 3")] {
+            let (dir, mut config) = used_directory();
+            let intact = load(&config).unwrap();
+            replace_in(&dir.path().join(FILE), old, new);
+            replace_in(&dir.path().join("member.json.copy"), "test", "tesu");
+            assert_eq!(load(&config).unwrap(), intact);
+            // The damage is no excuse for taking another cluster's directory.
+            config.cluster.as_mut().unwrap().id = ClusterId::default();
+            assert!(matches!(load(&config), Err(DaemonError::Log(_))));
+        }
+    }
+
+    #[test]
+    fn a_damaged_copy_lets_no_configuration_change_the_voters() {
+        let (dir, mut config) = used_directory();
+        replace_in(&dir.path().join("member.json.copy"), "test", "tesu");
+        let members = &mut config.cluster.as_mut().unwrap().members;
+        members.push(members[0].clone());
+        members[1].id = NodeId(2);
+        let error = load(&config).unwrap_err().to_string();
+        assert!(error.contains("other voters"), "{error}");
     }
 }
