@@ -52,7 +52,7 @@ api() { build_program && CLUSTER=$program tests/api/check; }
 blackbox() {
     local checker=("$target/debug/blackbox" --logs "$target/blackbox" --jobs 4) plan status=0
     cargo build --locked --quiet --package blackbox || return
-    for plan in last-pages only-copy-stopped damaged-boots-first dropped-flush only-copy-cut; do
+    for plan in last-pages only-copy-stopped damaged-boots-first dropped-flush only-copy-cut voter-forgets; do
         with_program "${checker[@]}" --plan $plan --seeds 4 --rounds 8 || status=1
     done
     with_program "${checker[@]}" --plan outages --seed $((RANDOM * 1000)) --seeds 36 --rounds 2 --keep-going || status=1

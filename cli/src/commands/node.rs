@@ -82,7 +82,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
                 DaemonError::Config(ConfigError::NotLoopback { .. }) => {
                     failure.next("pass --insecure if the network is trusted")
                 }
-                DaemonError::Reseeded => {
+                DaemonError::Reseeded | DaemonError::Forked => {
                     failure.next(format!("it could not restart itself: {}", restart()))
                 }
                 DaemonError::Listen { .. } => {

@@ -18,6 +18,7 @@
 //! follower that lags slightly needs no snapshot. A restart loads the snapshot and applies the log
 //! again as it is committed.
 
+mod forks;
 mod losses;
 mod members;
 mod succession;
@@ -196,6 +197,7 @@ pub struct RaftCore {
     promise: Promise,
     /// Ticks for which it still ignores its peers, because it has forgotten its term.
     quarantine_ticks: usize,
+    is_forked: bool,
     succession: Option<Succession>,
     /// The peers whose streams have ended since their last messages.
     disconnected: BTreeSet<u64>,
@@ -243,6 +245,7 @@ impl RaftCore {
             lost: (0, 0),
             promise: Promise::default(),
             quarantine_ticks: 0,
+            is_forked: false,
             succession: None,
             disconnected: BTreeSet::new(),
         })
@@ -403,7 +406,12 @@ impl RaftCore {
         let kind = message.get_msg_type();
         let known = self.lost;
         self.disconnected.remove(&from);
-        if !self.may_answer(&mut message) {
+        let refuse = |why| BadMessage {
+            from,
+            kind: format!("{kind:?}"),
+            why,
+        };
+        if !self.may_answer(&mut message).map_err(refuse)? {
             return Ok(());
         }
         let is_candidates = matches!(
@@ -437,14 +445,9 @@ impl RaftCore {
         if lost <= known.1 {
             return Ok(());
         }
-        let why = format!(
+        Err(refuse(format!(
             "reports {lost} committed entries, some of which this log has lost; requesting them again"
-        );
-        Err(BadMessage {
-            from,
-            kind: format!("{kind:?}"),
-            why,
-        })
+        )))
     }
 
     fn check(&self, m: &Message, roster: Option<&Roster>) -> Result<(), BadMessage> {
@@ -597,7 +600,8 @@ impl RaftCore {
     fn one_ready(&mut self, out: &mut Vec<Output>) {
         let mut ready = self.node.ready();
         let number = ready.number();
-        let now = ready.take_messages();
+        let mut now = ready.take_messages();
+        self.add_checksums(&mut now);
         if !now.is_empty() {
             out.push(Output::Send(now));
         }

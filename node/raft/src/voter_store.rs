@@ -3,6 +3,7 @@
 
 mod promise_file;
 
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,7 +48,7 @@ fn open_log(
 
 /// Renames a damaged log. It takes the place of an earlier one only if the member has been refilled
 /// since, so at most two are kept.
-fn set_aside(path: &Path, was_refilled: bool, damage: &LogError) -> Result<(), LogError> {
+fn set_aside(path: &Path, was_refilled: bool, damage: &dyn Display) -> Result<(), LogError> {
     let mut aside = path.with_added_extension("damaged");
     if aside.exists() && !was_refilled {
         aside = path.with_added_extension("damaged-again");
@@ -138,6 +139,14 @@ impl VoterStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(failed(&beside)),
         }
+    }
+
+    /// Sets aside the log of a member that is not running. Its next start finds the log missing.
+    ///
+    /// # Errors
+    /// The file cannot be renamed.
+    pub fn give_up(path: &Path, cause: &dyn Display) -> Result<(), LogError> {
+        set_aside(path, true, cause)
     }
 
     /// The promise as of the last write.

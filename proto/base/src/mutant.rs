@@ -104,6 +104,7 @@ mutants! {
     LoneSurvivorHurries: "R8", "mirror/take_over/decide", "one crashed member of several goes on as soon as two would";
     CleanStopLosesCache: "R8", "replica/coordinator", "a clean stop counts as the loss of the cache";
     UnreconciledStopTrusted: "R8", "replica/coordinator", "a clean stop hides an earlier loss that was never repaired";
+    LostSetKeepsStale: "R8", "mirror/in_sync", "a set that raft has lost is committed again with the replicas that had left it";
     StoreSetEarly: "R8", "mirror/in_sync", "members store a set version that raft has not committed";
     DeafOwnerEvicts: "R2", "session/decide", "an owner that hears nothing evicts most of its replicas";
     CutOffOwnerEvicts: "R2", "control/core/hand_over", "an owner evicts most of its replicas although its partner reaches them";
@@ -258,6 +259,7 @@ mutants! {
     VoteForgotten: "raft", "raft/promise", "a voter whose log was rolled back returns to an earlier term and vote";
     LostEntriesNotRequested: "raft", "control/core/refill", "a voter that has lost entries waits for a leader that believes it still has them";
     StaleEntriesCommitted: "raft", "raft/core/losses", "a heartbeat commits entries that a rolled-back log holds in place of the leader's";
+    ForkIgnored: "raft", "raft/core/forks", "a voter keeps committed entries that a quorum has replaced";
     NoJointConsensus: "raft", "metadata/parts/members", "the voters change in one step";
     IdReused: "raft", "metadata/parts/members", "a new member gets the id of a removed one";
     RemovedWithReplicas: "raft", "metadata/state/membership", "a node is removed while it holds replicas";

@@ -493,6 +493,10 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::LostEntriesNotRequested => {
             plan(&[Waits]).scripted(|world| world.return_a_damaged_follower(LogDamage::Empty))
         }
+        Mutant::ForkIgnored => plan(&[Waits]).scripted(World::forget_committed_evictions),
+        Mutant::LostSetKeepsStale => {
+            plan(&[Register, Acknowledged]).scripted(World::forget_committed_evictions)
+        }
         Mutant::StaleEntriesCommitted => {
             plan(&[MembersAgree]).scripted(World::restore_a_log_with_replaced_entries)
         }

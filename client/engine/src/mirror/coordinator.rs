@@ -870,10 +870,19 @@ impl Mirror {
                 );
             }
         }
-        match self.replicas[slot].on_attached(info, &self.cfg, self.set.version()) {
+        // A mirror that serves has gone on without that set, so neither side is simply newer (R8).
+        let lost = self.set.find_lost(&self.replicas, &info.set);
+        let lost = lost.filter(|_| self.phase.is_opening());
+        let version = lost.map_or(self.set.newest_version(), |lost| lost.version);
+        match self.replicas[slot].on_attached(info, &self.cfg, version) {
             Err(Rejection::Stop(reason)) => self.stop(step, reason),
             Err(Rejection::WrongSize) => self.replicas.fault(slot, FaultReason::Nonsense),
-            Ok(()) => self.put_to_use(step, slot),
+            Ok(()) => {
+                if let Some(lost) = lost {
+                    self.set.recall(step, &self.replicas, lost);
+                }
+                self.put_to_use(step, slot)
+            }
         }
     }
 

@@ -8,6 +8,9 @@
 //! No write is acknowledged during a removal. Until the commit the evicted member is still required
 //! and cannot answer; after it, acknowledgements wait until the survivors have stored the new set.
 //! While an addition is in doubt, both the old and the proposed set are required.
+//!
+//! Raft can lose its last commits when a voter's disk drops syncs. If a replica or this session still
+//! knows such a set, it is proposed again until raft has reached its version (R8).
 
 use proto_base::assert_rule;
 use proto_base::id::{CleanNo, Epoch, FlushNo, SetVersion};
@@ -20,6 +23,16 @@ use super::mask::Mask;
 use super::replicas::{Purpose, Replicas};
 use super::step::Step;
 use super::types::{Event, MirrorConfig, Output, SetDecision};
+
+/// A disk's cache holds few changes. Raft lacks more only if the voters were restored from a backup.
+const MAX_LOST_VERSIONS: u64 = 4;
+
+/// A set that raft has committed and then lost.
+#[derive(Clone, Copy, Debug)]
+pub struct LostSet {
+    pub version: SetVersion,
+    members: Mask,
+}
 
 /// A change in progress.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +49,7 @@ enum Change {
 /// The result of [`InSyncSet::on_decision`].
 #[derive(Debug)]
 pub enum Decided {
-    /// No proposal was outstanding.
+    /// No proposal was outstanding, or the next one follows at once.
     Ignored,
     /// Another session owns the volume.
     Superseded,
@@ -58,6 +71,8 @@ pub struct InSyncSet {
     has_awaited: bool,
     min_in_sync: usize,
     change: Option<Change>,
+    /// A proposal is in doubt for as long as this is set.
+    lost: Option<LostSet>,
 }
 
 impl InSyncSet {
@@ -71,6 +86,7 @@ impl InSyncSet {
             has_awaited: !cfg.awaited.is_empty(),
             min_in_sync: cfg.min_in_sync,
             change: None,
+            lost: None,
         }
     }
 
@@ -80,6 +96,12 @@ impl InSyncSet {
 
     pub fn members(&self) -> Mask {
         self.members
+    }
+
+    /// The newest version that raft is known to have committed, even if it has lost it since.
+    pub fn newest_version(&self) -> SetVersion {
+        self.lost
+            .map_or(self.version, |lost| lost.version.max(self.version))
     }
 
     pub fn stored_version(&self) -> SetVersion {
@@ -262,6 +284,52 @@ impl InSyncSet {
         });
     }
 
+    /// The set that a replica has `stored`, if raft has lost it and can commit it again. That takes a
+    /// member of both sets, because each side may have writes that the other lacks.
+    pub fn find_lost(&self, replicas: &Replicas, stored: &SetView) -> Option<LostSet> {
+        let version = stored.version;
+        if version <= self.newest_version() || version.0 - self.version.0 > MAX_LOST_VERSIONS {
+            return None;
+        }
+        let slots = stored.members.iter().filter_map(|id| replicas.slot_of(*id));
+        let members = self.lost.map_or(self.members, |lost| lost.members) & slots.collect();
+        (!members.is_empty()).then_some(LostSet { version, members })
+    }
+
+    /// Has raft commit a lost set again. The mirror must be opening.
+    pub fn recall(&mut self, step: &mut Step, replicas: &Replicas, lost: LostSet) {
+        self.on_lost(step, lost);
+        if !self.is_in_doubt() {
+            self.propose_lost(step, replicas);
+        }
+    }
+
+    fn on_lost(&mut self, step: &mut Step, lost: LostSet) {
+        step.log(Event::SetLost {
+            version: lost.version,
+        });
+        self.stored_version = self.stored_version.max(lost.version);
+        self.lost = Some(lost);
+    }
+
+    /// Proposes the members that the lost set has too. Returns false once raft has caught up.
+    fn propose_lost(&mut self, step: &mut Step, replicas: &Replicas) -> bool {
+        let Some(lost) = self.lost else {
+            return false;
+        };
+        let mut members = self.members & lost.members;
+        // Only a forced recovery can have left none of them, and its choice stands.
+        if members.is_empty() || mutant::is(Mutant::LostSetKeepsStale) {
+            members = self.members;
+        }
+        if self.version >= lost.version && members == self.members {
+            self.lost = None;
+            return false;
+        }
+        self.propose(step, replicas, members);
+        true
+    }
+
     /// Proposes a change of the definition. It keeps the set, under a new version.
     pub fn propose_redefinition(
         &mut self,
@@ -295,6 +363,12 @@ impl InSyncSet {
             return Decided::Ignored;
         };
         let before = self.members;
+        if matches!(decision, SetDecision::Refused { version, .. } if version < self.version)
+            && self.lost.is_none()
+        {
+            let (version, members) = (self.version, self.members);
+            self.on_lost(step, LostSet { version, members });
+        }
         let is_committed = matches!(decision, SetDecision::Committed(_));
         (self.version, self.members, self.has_awaited) = match decision {
             SetDecision::Superseded => return Decided::Superseded,
@@ -324,6 +398,9 @@ impl InSyncSet {
         self.reprieved = self.reprieved & self.members;
         self.change = None;
         step.request_recheck();
+        if self.propose_lost(step, replicas) {
+            return Decided::Ignored;
+        }
         Decided::Adopted {
             promoted: replicas.apply_set(step.now, self.members),
         }
@@ -389,13 +466,14 @@ impl InSyncSet {
     ///
     /// An eviction is withdrawn. Its survivors are lost too, and no write has been acknowledged
     /// without the others, so the mirror must not depend on the survivors' return (R2). The eviction
-    /// of a rolled-back replica stands, because that one lacks flushed writes.
+    /// of a rolled-back replica stands, because that one lacks flushed writes. So does one that raft
+    /// has lost.
     pub fn reset(&mut self, step: &mut Step, replicas: &Replicas) {
         let leaving = self.leaving();
         let unusable = leaving & replicas.matching(|slot| slot.was_unusable());
         if !self.is_in_doubt() {
             self.change = None;
-        } else if !leaving.is_empty() && unusable.is_empty() {
+        } else if !leaving.is_empty() && unusable.is_empty() && self.lost.is_none() {
             self.reprieved = self.reprieved | leaving;
             step.emit(Output::WithdrawSet {
                 version: self.version,

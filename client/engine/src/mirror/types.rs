@@ -381,6 +381,11 @@ pub enum Event {
         version: SetVersion,
         members: Vec<ReplicaId>,
     },
+    #[doc(hidden)]
+    #[error(
+        "raft has lost in-sync set version {version}, so a voter's disk has dropped writes; committing it again"
+    )]
+    SetLost { version: SetVersion },
     #[error("replica {replica} was added to the mirror")]
     Added { replica: ReplicaId },
     #[error("replica {replica} is no longer needed, and leaves the in-sync set")]

@@ -794,6 +794,7 @@ impl Volume {
                 }
             }
             Event::Lost { .. }
+            | Event::SetLost { .. }
             | Event::BadBlock { .. }
             | Event::Restamped { .. }
             | Event::Distrusted { .. }

@@ -12,6 +12,7 @@ mod equalise;
 mod forced;
 mod join;
 mod loss_report;
+mod lost_sets;
 mod missed_blocks;
 mod reads;
 mod reconcile;

@@ -239,8 +239,8 @@ pub enum Action {
     BadMessage(node_raft::core::BadMessage),
 }
 
-/// The log holds something that this program cannot read. The member stops rather than diverge from
-/// the others.
+/// The log holds something that this program cannot read, or that the leader's log contradicts. The
+/// member stops rather than diverge from the others.
 #[derive(Debug, thiserror::Error)]
 pub enum CoreError {
     /// An unreadable log entry.
@@ -255,6 +255,10 @@ pub enum CoreError {
     /// raft-rs did not accept the configuration.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
+    /// The member must start again without its log.
+    #[doc(hidden)]
+    #[error("the other voters have lost and replaced the last entries of this member's raft log")]
+    Forked,
 }
 
 enum Waiting {
@@ -475,6 +479,9 @@ impl ControlCore {
             Input::Turn => self.raft.next_turn(),
             Input::HandOver => self.raft.hand_over(|id| self.contacts.is_up(id)),
             Input::Network(network) => self.network = network,
+        }
+        if self.raft.is_forked() {
+            return Err(CoreError::Forked);
         }
         self.drain_raft(now, out)?;
         self.answer_groups(now, out);

@@ -78,6 +78,10 @@ pub enum DaemonError {
     /// `recover-cluster` has staged a new raft log, which the next start installs.
     #[error("stopped for `cluster recover-cluster`: start this member again")]
     Reseeded,
+    /// The leader's log contradicted this member's, which has been set aside.
+    #[doc(hidden)]
+    #[error("stopped so that the leader can refill its raft log: start this member again")]
+    Forked,
     /// A listen address cannot be bound.
     #[error("{name} cannot listen on {addr}: {source}")]
     Listen {

@@ -33,7 +33,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use node_control::control::core::ControlCore;
+use node_control::control::core::{ControlCore, CoreError};
 use node_metadata::Command;
 use node_raft::core::{CoreConfig, RaftCore};
 use node_raft::log_store::LogError;
@@ -319,6 +319,10 @@ fn stopped(
     identity: Identity,
     ended: Result<(), DriverError>,
 ) -> Result<(), DaemonError> {
+    if let Err(DriverError::Core(cause @ CoreError::Forked)) = &ended {
+        VoterStore::give_up(&config.dir.join(LOG_FILE), cause)?;
+        return Err(DaemonError::Forked);
+    }
     let Err(DriverError::Removed) = ended else {
         return Ok(ended?);
     };

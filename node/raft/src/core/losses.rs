@@ -35,12 +35,16 @@ impl RaftCore {
 
     /// Returns true if raft-rs may see the message. Removes from a heartbeat what this voter must
     /// not act on.
-    pub(super) fn may_answer(&mut self, m: &mut Message) -> bool {
+    ///
+    /// # Errors
+    /// As [`Self::check_append`].
+    pub(super) fn may_answer(&mut self, m: &mut Message) -> Result<bool, String> {
         use MessageType::*;
-        if self.quarantine_ticks > 0 {
-            return false;
+        if self.quarantine_ticks > 0 || self.is_forked {
+            return Ok(false);
         }
-        match m.get_msg_type() {
+        Ok(match m.get_msg_type() {
+            MsgAppend => mutant::is(Mutant::ForkIgnored) || self.check_append(m)?,
             MsgHeartbeat => {
                 self.check_heartbeat(m);
                 true
@@ -52,7 +56,7 @@ impl RaftCore {
                 !self.has_lost_entries() || mutant::is(Mutant::DamagedVoterLeads)
             }
             _ => true,
-        }
+        })
     }
 
     /// A heartbeat commits no more than this voter acknowledged, and raft-rs assumes that the log

@@ -8,7 +8,7 @@ use super::{
     Aim, Damage, Files, Harm, LARGE_MIB, LONG_PROBE, Outage, Pattern, Plan, SMALL_MIB, Sabotage,
     Shape, Step, load, stop,
 };
-use crate::machines::{Machine, Machines};
+use crate::machines::{GATEWAY, Machine, Machines};
 
 const VICTIM: Machine = Machine(0);
 
@@ -24,6 +24,8 @@ pub enum Steered {
     DroppedFlush,
     /// The only current replica loses power, and a bit flips in a page of an earlier commit
     OnlyCopyCut,
+    /// Servers leave, and a witness's disk drops the syncs that recorded their absence
+    VoterForgets,
     /// Sabotage: all disks ignore flushes
     IgnoredFlushes,
     /// Sabotage: the host's data rots on all disks
@@ -44,7 +46,10 @@ impl Steered {
             Self::LastPages => (shape.replicas, shape.witnesses) = (2, 0),
             Self::OnlyCopyStopped => (shape.size_mib, shape.write_cache) = (LARGE_MIB, true),
             Self::DroppedFlush | Self::IgnoredFlushes | Self::RottenData => shape.witnesses = 0,
-            Self::DamagedBootsFirst | Self::OnlyCopyCut => {}
+            Self::VoterForgets if drawn.witnesses == 0 => {
+                (shape.replicas, shape.witnesses) = (2, 0)
+            }
+            Self::DamagedBootsFirst | Self::OnlyCopyCut | Self::VoterForgets => {}
         }
         let first = rng.usize(..1000);
         let mut steps = Vec::new();
@@ -128,6 +133,30 @@ impl Steered {
                 ),
                 Step::Boot(all),
             ],
+            Self::VoterForgets => {
+                let (stale, witness) = (others, Machine(shape.replicas));
+                let late = shape.voters() - stale - witness;
+                let mut cut = all - stale;
+                if sweep.is_multiple_of(3) {
+                    cut = cut - GATEWAY;
+                }
+                let departure = [Outage::CleanStop, Outage::PowerCut][sweep / 2 % 2];
+                let damage = Damage::DropFlushes(4 + sweep % 13);
+                vec![
+                    stop(stale, departure, None),
+                    commits(6),
+                    Step::Flush,
+                    stop(cut, Outage::PowerCut, Some((witness, damage))),
+                    Step::Boot((cut | stale) - late),
+                    // A long absence lets the stale replicas go on.
+                    if sweep.is_multiple_of(5) {
+                        probe(true, 2)
+                    } else {
+                        idle(2)
+                    },
+                    Step::Boot(late),
+                ]
+            }
             Self::IgnoredFlushes => vec![
                 Step::Sabotage(Sabotage::IgnoreFlushes),
                 commits(6),

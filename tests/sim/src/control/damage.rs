@@ -86,6 +86,20 @@ impl World {
         self.cut_power(member);
         let longest = self.env.rng.pick(&[SECOND, 12 * SECOND]);
         let wait = self.env.rng.between(50 * MS, longest);
+        self.boot_after(member, wait);
+    }
+
+    /// Does what the daemon does when its log has forked.
+    pub(super) fn restart_without_log(&mut self, member: usize) {
+        match member.checked_sub(self.setup.nodes) {
+            Some(witness) => self.kill_witness(witness),
+            None => self.kill_node(member, false),
+        }
+        self.damage_log(member, LogDamage::Empty);
+        self.boot_after(member, 50 * MS);
+    }
+
+    fn boot_after(&mut self, member: usize, wait: u64) {
         let start = match self.nodes.get(member) {
             Some(node) => Event::NodeStarts {
                 node: member,
@@ -214,6 +228,62 @@ impl World {
         self.damage_log(follower, damage);
         self.boot_member(follower);
         self.await_refill(follower, self.raft(leader).applied());
+    }
+
+    /// Two nodes lose power, and the third takes writes alone. Everything then loses power, and a
+    /// witness's disk drops the syncs that recorded the evictions. It elects a leader with the two
+    /// stale nodes. The third node returns, and fails again as soon as the new owner has seen it.
+    pub fn forget_committed_evictions(&mut self) {
+        self.open();
+        self.write(0, 0, 0, 8, true);
+        self.await_replies();
+        let (leader, follower) = self.await_leading_witness();
+        let forgetful = self.env.rng.pick(&[leader, follower]);
+        self.copy_log(forgetful);
+        self.cut_power(0);
+        self.cut_power(1);
+        self.write(0, 0, 0, 8, true);
+        self.await_replies();
+        for _ in 0..2 {
+            self.append_entry(leader);
+            self.run_for(200 * MS);
+        }
+        let volume = |w: &Self| w.model.committed().living().cloned().expect("it exists");
+        let lost = volume(self);
+        self.kill_gateway(0);
+        for member in 2..5 {
+            self.cut_power(member);
+        }
+        self.restore_log(forgetful);
+        for member in [0, 1, forgetful] {
+            self.boot_member(member);
+        }
+        self.until("a leader is elected", |w| !w.leaders().is_empty());
+        self.run_for(3 * SECOND);
+        let leader = self.leaders()[0];
+        for _ in 0..8 {
+            self.append_entry(leader);
+            self.run_for(200 * MS);
+        }
+        let applied = self.raft(leader).applied();
+        for member in [2, 7 - forgetful] {
+            self.boot_member(member);
+        }
+        self.run_for(3 * SECOND);
+        self.await_refill(2, applied);
+        self.await_refill(7 - forgetful, applied);
+        self.start_gateway(0);
+        self.until("the set is committed again", |w| {
+            let now = volume(w);
+            now.session.epoch > lost.session.epoch
+                && now.mirrors[0].in_sync.version >= lost.mirrors[0].in_sync.version
+        });
+        self.cut_power(2);
+        self.run_for(20 * SECOND);
+        self.read(0, 0, 0, 8);
+        self.run_for(SECOND);
+        self.boot_member(2);
+        self.await_replies();
     }
 
     /// A former leader returns from a backup that has entries which its successor has replaced.

@@ -506,6 +506,9 @@ impl World {
         let before = core.machine().applied();
         let mut out = Vec::new();
         if let Err(error) = core.step(now, input, &mut out) {
+            if core.raft().is_forked() && self.model.are_voters_restored() {
+                return self.restart_without_log(member);
+            }
             return self
                 .env
                 .fail(Checker::Raft, format!("member {member} must stop: {error}"));

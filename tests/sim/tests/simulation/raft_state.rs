@@ -32,6 +32,11 @@ fn an_idle_leader_refills_a_damaged_follower() {
 }
 
 #[test]
+fn evictions_that_a_voter_has_dropped_need_no_operator() {
+    run(World::forget_committed_evictions);
+}
+
+#[test]
 fn a_restored_voter_applies_no_entry_that_was_replaced() {
     run(World::restore_a_log_with_replaced_entries);
 }

@@ -203,7 +203,7 @@ impl Slot {
         due
     }
 
-    /// Checks the reply to an attach request. `version` is that of the committed in-sync set.
+    /// Checks the reply to an attach request. `version` is that of the newest committed set.
     ///
     /// 1. A replica that knows more than raft does stops the session (R8).
     /// 2. A replica that has forgotten an epoch, a set or a clear that it stored in this session
