@@ -146,7 +146,7 @@ impl VoterStore {
     /// # Errors
     /// The file cannot be renamed.
     pub fn give_up(path: &Path, cause: &dyn Display) -> Result<(), LogError> {
-        set_aside(path, true, cause)
+        set_aside(path, false, cause)
     }
 
     /// The promise as of the last write.

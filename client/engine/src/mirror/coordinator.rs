@@ -931,6 +931,14 @@ impl Mirror {
         match self.set.on_decision(step, &mut self.replicas, decision) {
             Decided::Ignored => {}
             Decided::Superseded => self.stop(step, StopReason::Superseded),
+            Decided::TooOld => {
+                let reason = StopReason::MetadataIsOld {
+                    replica: self.replicas.ids_of(self.set.members())[0],
+                    epoch: self.cfg.epoch,
+                    version: self.set.newest_version(),
+                };
+                self.stop(step, reason)
+            }
             Decided::Adopted { promoted } => {
                 if promoted {
                     self.equaliser.on_new_member();

@@ -53,6 +53,8 @@ pub enum Decided {
     Ignored,
     /// Another session owns the volume.
     Superseded,
+    /// Raft has lost changes of this session, which cannot be committed again (R8).
+    TooOld,
     /// A committed set was adopted. `promoted`: a joining replica became a member.
     Adopted { promoted: bool },
 }
@@ -363,11 +365,22 @@ impl InSyncSet {
             return Decided::Ignored;
         };
         let before = self.members;
-        if matches!(decision, SetDecision::Refused { version, .. } if version < self.version)
-            && self.lost.is_none()
+        if let SetDecision::Refused {
+            version, members, ..
+        } = &decision
+            && *version < self.version
         {
-            let (version, members) = (self.version, self.members);
-            self.on_lost(step, LostSet { version, members });
+            let own = self.lost.unwrap_or(LostSet {
+                version: self.version,
+                members: self.members,
+            });
+            let slots: Option<Mask> = members.iter().map(|id| replicas.slot_of(*id)).collect();
+            if own.version.0 - version.0 > MAX_LOST_VERSIONS
+                || slots.is_none_or(|slots| (slots & own.members).is_empty())
+            {
+                return Decided::TooOld;
+            }
+            self.on_lost(step, own);
         }
         let is_committed = matches!(decision, SetDecision::Committed(_));
         (self.version, self.members, self.has_awaited) = match decision {

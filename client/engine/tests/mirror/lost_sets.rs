@@ -99,3 +99,25 @@ fn two_sets_without_a_common_replica_stop_the_volume() {
     ));
     assert_eq!(rig.replicas[2].holds(7), 2);
 }
+
+#[test]
+fn a_session_stops_if_raft_has_only_replicas_that_it_knows_to_be_stale() {
+    // The second set has a replica that has left the definition.
+    for members in [vec![replica_id(0)], vec![replica_id(2), replica_id(9)]] {
+        let mut rig = forget_evictions(&[0, 1]);
+        rig.votes = false;
+        rig.up(1);
+        rig.run(5_000);
+        rig.proposals.pop_front().expect("replica 1 has joined");
+        rig.step(Input::SetDecided(SetDecision::Refused {
+            version: SetVersion(1),
+            members,
+            awaited: Vec::new(),
+        }));
+        assert!(matches!(
+            rig.stopped,
+            Some(StopReason::MetadataIsOld { .. })
+        ));
+        assert!(rig.proposals.is_empty());
+    }
+}

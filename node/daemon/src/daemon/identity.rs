@@ -212,13 +212,14 @@ fn invalid(config: &NodeConfig, why: impl ToString) -> DaemonError {
 /// The identity from the directory or the configuration. If both have one, they must agree, unless
 /// both of the directory's copies are damaged.
 pub(super) fn load(config: &NodeConfig) -> Result<Option<Identity>, DaemonError> {
+    let log = config.dir.join(LOG_FILE);
     match (load_undamaged(config), &config.cluster) {
         (
             Err(error @ (DaemonError::Identity { .. } | DaemonError::Foreign { .. })),
             Some(cluster),
-        ) if guarded_file::may_be_damaged(&config.dir.join(FILE)) => {
-            // The log names its owner too, so this fails in another member's directory.
-            VoterStore::open(&config.dir.join(LOG_FILE), cluster.id, config.id)?;
+        ) if guarded_file::may_be_damaged(&config.dir.join(FILE)) && log.exists() => {
+            // An intact log names its owner, so this fails in another member's directory.
+            VoterStore::open(&log, cluster.id, config.id)?;
             tracing::warn!("{error}; its copy is damaged too, so the configuration replaces both");
             Ok(Some(Identity::fixed(config.id, cluster.clone())))
         }

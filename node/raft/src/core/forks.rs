@@ -73,6 +73,10 @@ impl RaftCore {
         if m.term < self.term() {
             return Ok(true);
         }
+        // Two leaders of one term must not make each other give up their logs.
+        if m.term == self.term() && self.leader().is_some_and(|leader| leader != m.from) {
+            return Ok(false);
+        }
         let differs = |own: &Entry| !m.context.is_empty() && m.context[..] != checksum(own);
         if self.contradicts(m.index, m.log_term, differs) {
             // raft-rs would acknowledge everything that it has committed. A rejection makes the

@@ -132,3 +132,29 @@ fn an_entry_that_was_not_committed_is_simply_replaced() {
     assert!(!voters.core(3).is_forked());
     assert_eq!(voters.core(3).applied(), voters.core(1).applied());
 }
+
+#[test]
+fn a_second_leader_of_the_term_makes_nobody_give_up_a_log() {
+    let mut voters = Voters::fork(true, 3, 3);
+    for to in [1, 2] {
+        let term = voters.core(to).term();
+        let previous = voters.core(to).entry(4).unwrap();
+        let mut append = Message {
+            from: 3,
+            to,
+            term,
+            index: previous.index,
+            log_term: previous.term,
+            ..Message::default()
+        };
+        append.set_msg_type(MessageType::MsgAppend);
+        append.entries.push(Entry {
+            index: 5,
+            term,
+            data: vec![2].into(),
+            ..Entry::default()
+        });
+        voters.core(to).message(append).unwrap();
+        assert!(!voters.core(to).is_forked());
+    }
+}
