@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Instant;
 
 use super::{Ledger, Promise, Write};
+use crate::host::sector::Content;
 use crate::machines::{GATEWAY, Machine, Machines};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +22,8 @@ pub enum Excuse {
     /// nodes' absence may have lost that record.
     AbsenceForgotten,
     /// A block that was being written at a power cut has no checksum that tells a tear from
-    /// damage. Each damaged page excuses one such block.
+    /// damage. The disk looks the same if the cut came just after the write, and neither a gateway
+    /// nor another holder knows better. Each damaged page excuses one such block.
     TornAndDamaged,
 }
 
@@ -133,6 +135,14 @@ impl Ledger {
         let Some(position) = position else {
             return self.excuse_garbage(number);
         };
+        // Damage can zero a page, which then looks like a block that was never written.
+        let is_zeroes =
+            self.writes[self.blocks[&number].writes[position]].content == Content::Zeroes;
+        self.excuse_older(number, position)
+            .or_else(|| is_zeroes.then(|| self.excuse_garbage(number))?)
+    }
+
+    fn excuse_older(&mut self, number: u64, position: usize) -> Option<Excuse> {
         let block = &self.blocks[&number];
         let mut excuse = None;
         for later in position + 1..=block.floor {
@@ -187,7 +197,10 @@ impl Ledger {
     fn excuse_garbage(&mut self, number: u64) -> Option<Excuse> {
         let block = &self.blocks[&number];
         if block.excused != Some(Excuse::TornAndDamaged) {
-            let injury = self.injury.as_mut().filter(|_| block.interrupted)?;
+            let loss = self.excuse_loss(&self.writes[block.writes[block.floor]]);
+            let looks_interrupted = block.interrupted
+                || matches!(loss, Some(Excuse::OnlyCopyUndone | Excuse::LoneSurvivor));
+            let injury = self.injury.as_mut().filter(|_| looks_interrupted)?;
             injury.torn_budget = injury.torn_budget.checked_sub(1)?;
         }
         Some(Excuse::TornAndDamaged)

@@ -131,6 +131,28 @@ fn a_damaged_page_excuses_one_block_that_was_being_written() {
 }
 
 #[test]
+fn the_last_write_of_the_only_copy_may_look_torn_unless_a_gateway_or_a_later_write_proves_it() {
+    for content in [Content::Garbage, Content::Zeroes] {
+        for (gateway_lost, last) in [(true, true), (true, false), (false, true)] {
+            let mut ledger = alone();
+            let stored = commit(&mut ledger, 0..2);
+            if !last {
+                commit(&mut ledger, 5..6);
+            }
+            let machines = if gateway_lost {
+                everything()
+            } else {
+                VICTIM.into()
+            };
+            damage(&mut ledger, machines, true, stored);
+            ledger.booted(everything());
+            assert_eq!(accepts(&mut ledger, 0, content), gateway_lost && last);
+            assert!(!accepts(&mut ledger, 1, content));
+        }
+    }
+}
+
+#[test]
 fn a_forgotten_absence_is_excused_only_until_a_holder_returns() {
     for (booted, excused) in [
         (Machines::first(3) - Machine(1), true),
