@@ -113,16 +113,19 @@ impl Cluster {
             .try_for_each(|it| it.signal(libc::SIGSTOP))
     }
 
-    /// Returns each disk as it was at the cut, with its write cache. The caller puts it back,
-    /// which undoes all that the kernel wrote while it unmounted the file system.
-    pub fn cut_power(&mut self, machines: Machines) -> Result<Vec<(Machine, Medium)>> {
-        // A killed daemon cannot acknowledge a flush that its disk completes after the copy.
+    /// Returns each disk with its write cache. The daemons must be frozen, so that none acknowledges
+    /// a flush that its disk completes after the copy.
+    pub fn copy_disks(&mut self, machines: Machines) -> Vec<(Machine, Medium)> {
+        let copy = |it: &mut Server| Some((it.machine, it.disk.as_ref()?.medium().clone()));
+        self.among(machines).filter_map(copy).collect()
+    }
+
+    /// The caller then puts the copies of the disks back, which undoes all that the kernel has written
+    /// since.
+    pub fn cut_power(&mut self, machines: Machines) -> Result<()> {
         self.among(machines)
             .try_for_each(|it| it.signal(libc::SIGKILL))?;
-        let copy = |it: &mut Server| Some((it.machine, it.disk.as_ref()?.medium().clone()));
-        let media = self.among(machines).filter_map(copy).collect();
-        self.among(machines).try_for_each(Server::shut_down)?;
-        Ok(media)
+        self.among(machines).try_for_each(Server::shut_down)
     }
 
     /// The gateway stops first, as it does when a UPS shuts a site down.

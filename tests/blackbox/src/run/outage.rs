@@ -1,6 +1,6 @@
 //! Stops machines, damages a disk, and tells the ledger what was done.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
@@ -12,6 +12,10 @@ use crate::host::sector::MAGIC;
 use crate::ledger::Fault;
 use crate::machines::{GATEWAY, Machine, Machines};
 use crate::plan::{Aim, Damage, Files, Harm, Outage, Sabotage};
+
+/// A gateway that keeps running gets this long to pass on what frozen nodes have answered. It gives
+/// up on no node so soon.
+const PASS_ON: Duration = Duration::from_millis(200);
 
 impl Run<'_> {
     pub(super) fn stop(
@@ -58,12 +62,21 @@ impl Run<'_> {
         damage: Option<&(Machine, Damage)>,
     ) -> Result<Option<Fault>> {
         self.cluster.freeze(machines)?;
+        let disks = self.cluster.copy_disks(machines);
         // The answers that have arrived by now were given while these machines ran.
         self.host.serve(Duration::ZERO)?;
+        let deadline = Instant::now() + PASS_ON;
+        while !machines.has(GATEWAY)
+            && self.host.in_flight() > 0
+            && let Some(left) = deadline.checked_duration_since(Instant::now())
+        {
+            self.host.serve(left)?;
+        }
         self.host.ledger.stopped(machines, true);
         self.count(CUTS, 1);
+        self.cluster.cut_power(machines)?;
         let mut fault = None;
-        for (machine, mut medium) in self.cluster.cut_power(machines)? {
+        for (machine, mut medium) in disks {
             if let Some(&(victim, Damage::DropFlushes(count))) = damage
                 && victim == machine
                 && let Some(since) = medium.drop_flushes(count)
