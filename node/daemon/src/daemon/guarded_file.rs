@@ -37,7 +37,10 @@ pub(super) fn may_be_damaged(path: &Path) -> bool {
     };
     let agrees = |contents: Vec<u8>| {
         let hash = blake3::hash(&contents).to_hex();
-        copy.starts_with(hash.as_bytes()) || copy.get(hash.len() + 1..) == Some(&contents)
+        // Two zeroed files are equal too.
+        let is_repeated =
+            copy.get(hash.len() + 1..) == Some(&contents) && contents.iter().any(|byte| *byte != 0);
+        copy.starts_with(hash.as_bytes()) || is_repeated
     };
     intact_copy(path).is_none() && !file::read(path).is_ok_and(agrees)
 }
@@ -62,6 +65,19 @@ pub(super) fn store(path: &Path, contents: &[u8]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_zeroed_copy_does_not_vouch_for_a_zeroed_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("member.json");
+        store(&path, b"{}").unwrap();
+        assert!(!may_be_damaged(&path));
+        for file in [path.clone(), copy_path(&path)] {
+            let length = std::fs::read(&file).unwrap().len();
+            std::fs::write(&file, vec![0; length]).unwrap();
+        }
+        assert!(may_be_damaged(&path));
+    }
 
     #[test]
     fn a_flipped_bit_in_either_file_changes_nothing_and_is_repaired() {
