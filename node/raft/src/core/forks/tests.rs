@@ -134,7 +134,7 @@ fn an_entry_that_was_not_committed_is_simply_replaced() {
 }
 
 #[test]
-fn a_second_leader_of_the_term_makes_nobody_give_up_a_log() {
+fn voters_keep_their_logs_when_a_term_has_a_second_leader() {
     let mut voters = Voters::fork(true, 3, 3);
     for to in [1, 2] {
         let term = voters.core(to).term();
