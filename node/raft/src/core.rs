@@ -21,6 +21,7 @@
 mod forks;
 mod losses;
 mod members;
+mod slow_disks;
 mod succession;
 
 use std::collections::BTreeSet;
@@ -30,6 +31,7 @@ use raft::prelude::*;
 use raft::{StateRole, Storage};
 
 pub use self::members::NOT_A_MEMBER;
+use self::slow_disks::HANGS;
 use self::succession::Succession;
 use super::memory_log::MemoryLog;
 use super::promise::Promise;
@@ -187,6 +189,8 @@ pub struct RaftCore {
     ticks_leading: u64,
     /// Ticks since it last knew a leader.
     ticks_leaderless: u64,
+    /// The last term in which it knew a leader, or the one in which it started.
+    last_led_term: u64,
     /// Ticks since the current log write started or last made progress.
     ticks_writing: u64,
     unwritten_commit: bool,
@@ -229,6 +233,7 @@ impl RaftCore {
         };
         let node = RawNode::new(&settings, log, &super::logger::logger())?;
         Ok(Self {
+            last_led_term: node.raft.term,
             node,
             roster: Roster::fixed(&config.voters, &config.preferred),
             is_dynamic: false,
@@ -300,7 +305,12 @@ impl RaftCore {
         if !self.has_turns() {
             self.succession = None;
         }
-        self.node.tick();
+        if self.leader().is_some() {
+            self.last_led_term = self.term();
+        }
+        if !self.waits_for_disks() {
+            self.node.tick();
+        }
         self.forget_silent_leader();
         self.ticks_leaderless = if self.leader().is_none() {
             self.ticks_leaderless + 1
@@ -323,8 +333,6 @@ impl RaftCore {
     fn prefer(&mut self, heard_lately: impl Fn(u64) -> bool) {
         const AFTER: u64 = 10;
         const AGAIN: u64 = 10;
-        // Half a lease, which leaves the other half for the next leader.
-        const HANGS: u64 = 35;
         self.ticks_leading = if self.leads() {
             self.ticks_leading + 1
         } else {
@@ -602,6 +610,8 @@ impl RaftCore {
         let number = ready.number();
         let mut now = ready.take_messages();
         self.add_checksums(&mut now);
+        let mut then_send = ready.take_persisted_messages();
+        now.extend(self.take_heartbeat_answers(&mut then_send));
         if !now.is_empty() {
             out.push(Output::Send(now));
         }
@@ -618,7 +628,7 @@ impl RaftCore {
         }
         let mut persist = Persist {
             number,
-            then_send: ready.take_persisted_messages(),
+            then_send,
             ..Persist::default()
         };
         if let Some(hard_state) = ready.hs() {
