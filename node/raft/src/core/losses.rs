@@ -9,11 +9,12 @@ use proto_base::mutant::{self, Mutant};
 use raft::prelude::{Message, MessageType};
 
 use super::RaftCore;
+use super::slow_disks::MAX_DOUBLINGS;
 use crate::promise::{Acknowledged, LogEnd, Promise};
 
 /// A voter that has forgotten its term ignores its peers for this many election timeouts. Any
 /// campaign that has its vote ends in that time, and a leader that it helped to depose steps down.
-const QUARANTINE_TIMEOUTS: usize = 2;
+const QUARANTINE_TIMEOUTS: usize = (1 << MAX_DOUBLINGS) + 1;
 
 impl RaftCore {
     /// Binds a new voter to the promise that its log was reconciled with.

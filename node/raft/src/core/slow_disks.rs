@@ -12,7 +12,7 @@ use super::RaftCore;
 /// the other half for the next leader.
 pub(super) const HANGS: u64 = 35;
 /// A candidate's timeout doubles at most this often.
-const MAX_DOUBLINGS: u64 = 3;
+pub(super) const MAX_DOUBLINGS: u64 = 2;
 
 impl RaftCore {
     /// Whether this tick does not count towards the next campaign. Without a leader, time stands

@@ -1052,7 +1052,7 @@ fn a_voter_that_has_forgotten_its_term_ignores_its_peers_and_then_follows_but_do
     let mut core = core.with_promise(Promise::UNKNOWN);
     core.message(append((0, 0), 1)).unwrap();
     assert_eq!(run_outputs(&mut core, &mut store), vec![]);
-    for _ in 0..12 {
+    for _ in 0..30 {
         core.tick(|_| true);
     }
     run_outputs(&mut core, &mut store);

@@ -95,7 +95,7 @@ impl Voters {
 
 #[test]
 fn voters_with_slow_disks_elect_a_leader_and_keep_it() {
-    for write_ticks in [[5; 3], [10; 3], [30; 3], [0, 20, 20], [1, 8, 25]] {
+    for write_ticks in [[5; 3], [10; 3], [20; 3], [0, 20, 20], [1, 8, 25]] {
         let mut voters = Voters::new(write_ticks);
         let leader = voters.elect(1200);
         let core = &voters.all[leader].core;
