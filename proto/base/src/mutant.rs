@@ -177,6 +177,7 @@ mutants! {
     StampedBehindGap: "R7", "replica/format/segment", "the records behind a gap in the log raise the stamps (W13)";
     HeaderNotRestored: "R10", "replica/format/segment", "a damaged header is not restored from the next record (W6)";
     JournalPageNotRestored: "R10", "replica/recovery/history", "a damaged page of the area's journal is not restored from the next (S12)";
+    LastPageNotRepeated: "R10", "replica/history/area_journal", "a flush ends with a page of the area's journal that no other repeats (S12)";
     ParityIgnored: "R10", "replica/format/log_tail", "a damaged page of the checksum journal is not restored from its parity (W10)";
     DamagedBlockReplayed: "R10", "replica/format/segment", "a logged block that fails its checksum is written in place (W5)";
     LoneBitmapTrusted: "R10", "replica/recovery/open", "the only member does not notice a lost write of its dirty bitmap (W7)";

@@ -313,6 +313,9 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::JournalPageNotRestored => {
             layered(&[Sealed]).in_layout_7(|w| w.damage_the_journal_of_the_area(Flip))
         }
+        Mutant::LastPageNotRepeated => {
+            layered(&[Sealed]).in_layout_7(|w| w.damage_the_last_flush_of_the_area(0, Flip))
+        }
         Mutant::ParityIgnored => plan(&[Waits]).scattered(|w| w.damage_the_checksum_journal(Flip)),
         Mutant::LoneBitmapTrusted => {
             plan(DIFFER).in_layout_7(World::lose_a_dirty_bit_of_the_only_member)

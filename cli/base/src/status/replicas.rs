@@ -211,7 +211,7 @@ pub(super) fn cause(
         _ if reported.code == ReasonCode::MirrorOpening => (
             reported.code,
             format!("{node}: {}", reported.cause),
-            format!("{node} answers, and needs no repair; {show} shows what the mirror waits for"),
+            format!("{node} answers; {show} shows what the mirror waits for"),
         ),
         _ if reported.code == ReasonCode::RequestTimedOut => (
             reported.code,

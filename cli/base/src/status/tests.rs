@@ -282,6 +282,17 @@ fn the_absent_holder_of_the_only_current_replica_is_named_first() {
 }
 
 #[test]
+fn an_in_sync_replica_that_answers_without_its_data_is_named_as_the_cause() {
+    let stale = status().view.volumes[0].mirrors[0].replicas[1].id;
+    let replicas = vec![stale];
+    let mut status = opening(1, Outlook::Fallback { replicas });
+    lose_replica(&mut status, 0, ReasonCode::MirrorOpening);
+    let cause = "its latest writes were on node-1/pool-1, whose data is damaged";
+    let why = judge(&status).why;
+    assert!(why[0].contains(cause), "{why:?}");
+}
+
+#[test]
 fn a_forced_recovery_is_not_offered_without_a_usable_replica() {
     let status = opening(1, Outlook::NothingUsable);
     finds(&status, Health::Waiting, &["next: bring node-1 back"]);

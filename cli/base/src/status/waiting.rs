@@ -60,8 +60,8 @@ pub(super) fn add_mirror(
     let key = match waiting.outlook {
         Some(Outlook::Timer { ms }) => format!("{nodes:?}/{ms}"),
         Some(Outlook::SecondReplica) => format!("{nodes:?}/second"),
-        Some(Outlook::Fallback { .. }) => format!("{nodes:?}/{}", waiting.members_absent()),
-        Some(Outlook::NothingUsable) => format!("{nodes:?}/nothing"),
+        Some(Outlook::Fallback { .. }) => format!("{nodes:?}/{}", waiting.holders()),
+        Some(Outlook::NothingUsable) => format!("{nodes:?}/nothing/{}", waiting.holders()),
         _ => format!("{nodes:?}"),
     };
     let has_changed =
@@ -99,6 +99,18 @@ impl Waiting<'_> {
         names.join(" or ")
     }
 
+    /// Where the latest writes are: on the absent nodes, or else on the in-sync replicas that answer.
+    fn holders(&self) -> String {
+        if self.needed().next().is_some() {
+            return self.members_absent();
+        }
+        let replicas = self.mirror.replicas.iter();
+        let members = replicas.filter(|it| self.mirror.is_in_sync(it.id));
+        let places: Vec<String> = members.map(|it| place(&self.status.view, it)).collect();
+        let names: Vec<&str> = places.iter().map(String::as_str).collect();
+        list(&names)
+    }
+
     fn cause(&self) -> String {
         let Self {
             status,
@@ -114,6 +126,16 @@ impl Waiting<'_> {
             format!("{} ({why})", place(&status.view, replica))
         };
         let needed: Vec<String> = self.needed().map(explain).collect();
+        let has_no_member = matches!(
+            self.outlook,
+            Some(Outlook::Fallback { .. } | Outlook::NothingUsable)
+        );
+        if has_no_member && needed.is_empty() {
+            return format!(
+                "its latest writes were on {}, whose data is damaged, lost or rolled back",
+                self.holders()
+            );
+        }
         if self.code != ReasonCode::CannotAttach || needed.is_empty() {
             let with_place = |text: String, it: &ReplicaInfo| {
                 text.replace(&it.id.to_string(), &place(&status.view, it))
@@ -122,10 +144,6 @@ impl Waiting<'_> {
             return mirror.replicas.iter().fold(words, with_place);
         }
         let cause = format!("cannot attach to replica {}", needed.join(", "));
-        let has_no_member = matches!(
-            self.outlook,
-            Some(Outlook::Fallback { .. } | Outlook::NothingUsable)
-        );
         if has_no_member && needed.len() < mirror.replicas.len() {
             format!(
                 "only {} has its latest writes: {cause}",

@@ -147,6 +147,25 @@ impl World {
         self.boot_all_and_read();
     }
 
+    /// S12: the `nth` page that the last flush wrote to the area's journal is damaged, after a superblock
+    /// has vouched for that flush. It needs [`Setup::for_snapshots`](crate::Setup::for_snapshots).
+    pub fn damage_the_last_flush_of_the_area(&mut self, nth: usize, damage: PageDamage) {
+        self.open_with_data();
+        self.take_snapshot();
+        self.write_and_wait(FAR, 1, true);
+        let replica = self.replicas_of(0)[0];
+        self.replicas[replica].disk.forget_flushes();
+        self.write_and_wait(WRITTEN, 1, true);
+        let mut pages = self.replicas[replica].disk.flushed_metadata();
+        pages.retain(|at| at.file == FileKind::Area);
+        pages.sort_by_key(|at| at.page);
+        // The new in-sync set is stored in the superblock.
+        self.leave_node_0_alone();
+        self.cut_power_of_node_0();
+        self.damage_metadata(replica, pages[nth], damage);
+        self.boot_all_and_read();
+    }
+
     /// W7: the disk loses the write of a dirty bit, the only trace of what the other replicas miss.
     pub fn lose_a_dirty_bit_of_the_only_member(&mut self) {
         self.open_with_data();

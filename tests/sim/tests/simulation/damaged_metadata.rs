@@ -174,6 +174,16 @@ fn the_only_member_restores_a_page_of_the_journal_of_its_snapshot_area() {
 }
 
 #[test]
+fn the_only_member_restores_each_page_of_the_last_flush_of_its_snapshot_area() {
+    damage_alone(&with_snapshots(1), |w, damage| {
+        w.damage_the_last_flush_of_the_area(0, damage)
+    });
+    damage_alone(&with_snapshots(1), |w, damage| {
+        w.damage_the_last_flush_of_the_area(1, damage)
+    });
+}
+
+#[test]
 fn the_only_member_notices_a_lost_dirty_bit() {
     check(plain(1), (), World::lose_a_dirty_bit_of_the_only_member);
 }

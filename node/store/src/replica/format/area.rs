@@ -28,6 +28,8 @@ const VERSION_BYTES: usize = 16;
 const POINTER_BYTES: usize = 12;
 const LEAF_HEADER: usize = 16;
 const JOURNAL_HEADER: usize = 48;
+/// The bit in the count of the repeated records that stands for [`JournalPage::follows_empty`].
+const FOLLOWS_EMPTY: u32 = 1 << 31;
 const CATALOGUE_HEADER: usize = 32;
 const MAX_JOURNAL_PAGES: u32 = 4096;
 
@@ -238,9 +240,11 @@ pub(crate) struct JournalPage {
     /// written.
     pub synced: u64,
     pub records: Records,
-    /// The records of the previous page, which restore it (S12). No page is empty, so an empty list
-    /// restores nothing.
+    /// The records of the previous page, which restore it (S12). An empty list restores nothing.
     pub previous: Records,
+    /// The previous page is empty, and `previous` has the records of the one before it. A disk may
+    /// lose both with one write.
+    pub follows_empty: bool,
 }
 
 impl JournalPage {
@@ -256,7 +260,8 @@ impl JournalPage {
         let mut rest = &mut page[JOURNAL_HEADER + own.len() * VERSION_BYTES..];
         put_stamp(&mut rest, self.records.stamp);
         put_stamp(&mut rest, self.previous.stamp);
-        rest.put_u32_le(self.previous.versions.len() as u32);
+        let flag = if self.follows_empty { FOLLOWS_EMPTY } else { 0 };
+        rest.put_u32_le(self.previous.versions.len() as u32 | flag);
         put_versions(rest, &self.previous.versions);
         sign(page, *b"m9jr");
     }
@@ -271,7 +276,7 @@ impl JournalPage {
         let previous_stamp = get_stamp(&mut rest).unwrap_or_default();
         let previous_count = rest.try_get_u32_le().unwrap_or(0);
         let previous = Records {
-            versions: get_versions(rest, previous_count)?,
+            versions: get_versions(rest, previous_count & !FOLLOWS_EMPTY)?,
             stamp: previous_stamp,
         };
         (id == area && number < u64::MAX / 2).then_some(Self {
@@ -279,18 +284,25 @@ impl JournalPage {
             synced,
             records: Records { versions, stamp },
             previous,
+            follows_empty: previous_count & FOLLOWS_EMPTY != 0,
         })
     }
 
-    /// The previous page, as far as this one repeats it.
-    pub fn restore_previous(&self) -> Option<Self> {
-        let page = Self {
-            number: self.number.checked_sub(1)?,
+    /// The earlier pages, as far as this one repeats them.
+    pub fn restore_previous(&self) -> Vec<Self> {
+        if self.previous.versions.is_empty() {
+            return Vec::new();
+        }
+        let empty = self.follows_empty.then(Records::default);
+        let newest_first = empty.into_iter().chain([self.previous.clone()]);
+        let page = |(number, records)| Self {
+            number,
             synced: 0,
-            records: self.previous.clone(),
+            records,
             previous: Records::default(),
+            follows_empty: false,
         };
-        (!page.records.versions.is_empty()).then_some(page)
+        (0..self.number).rev().zip(newest_first).map(page).collect()
     }
 }
 

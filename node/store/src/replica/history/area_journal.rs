@@ -4,7 +4,9 @@
 //! process loses nothing. A flush writes the remaining records and syncs the area once. Each page
 //! is written once, to a ring, and says which earlier pages were durable by then, as does each
 //! superblock. Opening trusts the records of those pages, and verifies the data of all later ones.
-//! Each page also repeats the records of the previous one, so one damaged page costs nothing.
+//!
+//! Each page also repeats the last earlier page that has records. A flush ends with an empty page, and
+//! nothing calls the last synced page durable. One damaged page thus costs no flushed record.
 
 use std::collections::VecDeque;
 
@@ -37,8 +39,9 @@ pub(super) struct AreaJournal {
     /// Complete pages that follow those, and then the page that takes new records.
     queued: VecDeque<Records>,
     filling: Records,
-    /// The last page that has been submitted.
+    /// The last submitted page that has records, and whether an empty one has followed it.
     previous: Records,
+    ends_empty: bool,
     /// All pages below this number are durable.
     synced: u64,
     waiters: VecDeque<Waiter>,
@@ -63,13 +66,14 @@ impl AreaJournal {
             queued,
             filling: Records::default(),
             previous: Records::default(),
+            ends_empty: true,
             synced: next,
             waiters,
             sync: None,
         }
     }
 
-    /// The number after the last page that has a record.
+    /// The number after the last page that has been begun.
     pub fn end(&self) -> u64 {
         self.written
             + self.writing
@@ -77,8 +81,9 @@ impl AreaJournal {
             + u64::from(!self.filling.versions.is_empty())
     }
 
-    pub fn synced(&self) -> u64 {
-        self.synced
+    /// Each page below this number is durable, and so is its successor, which restores it.
+    pub fn restorable(&self) -> u64 {
+        self.synced.saturating_sub(1)
     }
 
     pub fn is_idle(&self) -> bool {
@@ -116,14 +121,20 @@ impl AreaJournal {
         self.written >= end
     }
 
-    /// Makes all records and their data durable. Returns true if they are already.
+    /// Makes all records and their data durable and restorable. Returns true if they are already.
     pub fn begin_sync(&mut self) -> bool {
         assert_rule!(
             R9,
             self.sync.is_none(),
             "a flush pass begins while the previous one waits for the area"
         );
-        let end = self.end_page();
+        self.end_page();
+        let is_empty = |page: &Records| page.versions.is_empty();
+        let ends_empty = self.queued.back().map_or(self.ends_empty, is_empty);
+        if !ends_empty && !mutant::is(Mutant::LastPageNotRepeated) {
+            self.queued.push_back(Records::default());
+        }
+        let end = self.end();
         self.sync = (self.synced < end).then_some(Sync::Wanted(end));
         self.sync.is_none()
     }
@@ -157,15 +168,22 @@ impl AreaJournal {
             return;
         }
         let mut bytes = Vec::with_capacity(count * PAGE as usize);
+        let synced = self.restorable();
         for (number, records) in (self.written..).zip(self.queued.drain(..count)) {
             let page = JournalPage {
                 number,
-                synced: self.synced,
+                synced,
                 records,
                 previous: std::mem::take(&mut self.previous),
+                follows_empty: self.ends_empty,
             };
             page.encode(&mut bytes, root.id);
-            self.previous = page.records;
+            self.ends_empty = page.records.versions.is_empty();
+            self.previous = if self.ends_empty {
+                page.previous
+            } else {
+                page.records
+            };
         }
         self.writing = count as u64;
         let end = self.written + self.writing;

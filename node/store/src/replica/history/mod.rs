@@ -586,7 +586,7 @@ impl History {
     /// for one that was never written (R10).
     pub(crate) fn note_sync(&self, superblock: &mut Superblock) {
         if let (Some(area), Some(mark)) = (&self.area, &mut superblock.history) {
-            mark.journal = area.journal.synced();
+            mark.journal = area.journal.restorable();
         }
     }
 

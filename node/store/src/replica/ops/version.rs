@@ -1,7 +1,7 @@
 //! Changes that add, replace or remove versions in the snapshot area (S5).
 //!
 //! ```text
-//! dirty bits ─► admission ─► write the data ─► change the index ─► journal ─► answer (FUA: flush pass)
+//! dirty bits ─► admission ─► write the data ─► change the index ─► journal (FUA: flush pass) ─► answer
 //! ```
 //!
 //! Data goes to free slots, so a crash leaves the old version or the new one. Only a rewrite in the
@@ -181,7 +181,7 @@ impl VersionOp {
     /// 2. A change with data continues in [`Self::start_write`].
     /// 3. Any other change is admitted and applied to the index one region at a time.
     /// 4. The answer waits until the records are in the area journal, so that a kill loses no
-    ///    acknowledged change (S12).
+    ///    acknowledged change (S12). With FUA it waits for a flush pass.
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         match self.stage {
             Stage::Writing(_) => return self.apply_write(op, cx),
@@ -474,8 +474,15 @@ impl VersionOp {
         }
     }
 
-    /// Ends the request once the area journal is written up to `end`.
+    /// Ends the request once the area journal is written up to `end`, or with FUA once it is durable.
     fn answer(&mut self, end: u64, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        if self.change.fua && !self.precedes_home && !mutant::is(Mutant::FuaIgnored) {
+            // The pass writes the records with the page that repeats them. It must run even if the
+            // attach ends first, because the next one sees the new versions.
+            cx.flush.want();
+            self.stage = Stage::Flushing;
+            return Ok(cx.flush_change(op));
+        }
         self.stage = Stage::Journaling(end);
         if let Some(area) = &mut cx.history.area {
             // Only the area journal carries the change across a kill (S12).
@@ -497,11 +504,6 @@ impl VersionOp {
                     .into(),
             ));
         }
-        self.stage = Stage::Flushing;
-        Ok(if self.change.fua && !mutant::is(Mutant::FuaIgnored) {
-            cx.flush_change(op)
-        } else {
-            Next::Done
-        })
+        Ok(Next::Done)
     }
 }

@@ -221,7 +221,7 @@ async fn read_journal(
             }
         }
     }
-    let previous = pages.values().filter_map(JournalPage::restore_previous);
+    let previous = pages.values().flat_map(JournalPage::restore_previous);
     for page in previous.collect::<Vec<_>>() {
         if page.number >= root.tail && !mutant::is(Mutant::JournalPageNotRestored) {
             pages.entry(page.number).or_insert(page);

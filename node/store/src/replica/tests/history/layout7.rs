@@ -169,7 +169,77 @@ fn a_damaged_page_of_the_area_never_leaves_older_data_with_the_newer_stamp() {
             losses += 1;
         }
     }
-    assert_eq!(losses, 2, "the last page of the journal, and its version");
+    assert_eq!(losses, 1, "the last version looks torn");
+}
+
+/// Writes follow two flushes, and the power cut keeps only some of their pages. The superblock or one
+/// of those pages then vouches for the flushes.
+#[test]
+fn no_damaged_page_of_the_area_journal_costs_a_flushed_write() {
+    let written = |later_writes: u64| {
+        let mut volume = Volume::in_layout_7();
+        volume.snapshot();
+        volume.done(write(9, 1, 1));
+        volume.settle();
+        let old = volume.rig.area.durable.clone();
+        for block in [5, 6] {
+            volume.done(write(block, 1, 2));
+            volume.flush();
+        }
+        if later_writes == 0 {
+            volume.store_set();
+        }
+        for block in 0..later_writes {
+            volume.done(write(10 + block, 1, 2));
+        }
+        (volume, old)
+    };
+    let (volume, old) = written(0);
+    let pages = volume.rig.area.durable.chunks(B).enumerate();
+    let flushed: Vec<usize> = pages
+        .filter(|(at, page)| page.starts_with(b"m9jr") && old.chunks(B).nth(*at) != Some(page))
+        .map(|(at, _)| at)
+        .collect();
+    assert_eq!(flushed.len(), 4);
+    for page in flushed {
+        for seed in 0..16 {
+            let (mut volume, _) = written(if seed == 0 { 0 } else { 2 });
+            volume.rig.area.durable[page * B + 100] ^= 1;
+            volume.rig.power_cut(&mut Rng::with_seed(seed));
+            volume.attach();
+            for block in [5, 6] {
+                let read = volume.read(block, 1);
+                assert!(read == Ok(pattern(block, 1, 2)), "page {page}, seed {seed}");
+            }
+        }
+    }
+}
+
+/// A write with FUA sends its page of the journal and the empty one to the disk together.
+#[test]
+fn a_later_flush_restores_both_pages_of_an_earlier_one() {
+    let mut volume = Volume::in_layout_7();
+    volume.snapshot();
+    volume.done(write(9, 1, 1));
+    volume.settle();
+    let old = volume.rig.area.durable.clone();
+    volume.done(write(5, 1, 2));
+    volume.flush();
+    let pages = volume.rig.area.durable.chunks(B).enumerate();
+    let flushed: Vec<usize> = pages
+        .filter(|(at, page)| page.starts_with(b"m9jr") && old.chunks(B).nth(*at) != Some(page))
+        .map(|(at, _)| at)
+        .collect();
+    assert_eq!(flushed.len(), 2);
+    volume.done(write(6, 1, 2));
+    volume.flush();
+    for page in flushed {
+        volume.rig.area.durable[page * B..][..B].copy_from_slice(&old[page * B..][..B]);
+    }
+    volume.lose_power();
+    for block in [5, 6] {
+        assert!(volume.read(block, 1) == Ok(pattern(block, 1, 2)));
+    }
 }
 
 #[test]
