@@ -314,7 +314,7 @@ pub fn plan(mutant: Mutant) -> Plan {
             layered(&[Sealed]).in_layout_7(|w| w.damage_the_journal_of_the_area(Flip))
         }
         Mutant::LastPageNotRepeated => {
-            layered(&[Sealed]).in_layout_7(|w| w.damage_the_last_flush_of_the_area(0, Flip))
+            layered(&[Register]).in_layout_7(|w| w.damage_the_last_flush_of_the_area(0, Flip))
         }
         Mutant::ParityIgnored => plan(&[Waits]).scattered(|w| w.damage_the_checksum_journal(Flip)),
         Mutant::LoneBitmapTrusted => {

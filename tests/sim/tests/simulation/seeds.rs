@@ -175,7 +175,8 @@ fn two_gateways_forward_and_take_over_under_faults() {
 
 #[test]
 fn owners_follow_their_guests_under_faults() {
-    let total = run((1..=4).collect(), |seed| {
+    // A swap needs a healthy volume, so only about half of the seeds have one.
+    let total = run((1..=16).collect(), |seed| {
         Setup::drawn(seed, OPS, &[Feature::TwoGateways]).with_guest(500)
     });
     assert!(total.faults["automatic swap"] > 3, "{total:?}");
