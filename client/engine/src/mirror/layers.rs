@@ -169,6 +169,11 @@ impl Layers {
         self.sealing = unreported.map(|seal| PendingSeal::new(seal.version));
     }
 
+    /// The watermark that every member had when raft committed the catalogue.
+    pub fn sealed(&self) -> u64 {
+        self.required
+    }
+
     /// The watermark that a replica needs in order to enter the in-sync set.
     pub fn watermark(&self) -> u64 {
         match self.sealing {
@@ -303,7 +308,7 @@ impl Layers {
         let mut to_raise = Mask::EMPTY;
         if damaged.is_none() {
             // Every member had this watermark when it was committed, so such a member has been
-            // rolled back.
+            // rolled back. A take-over leaves it out, unless the catalogue arrives later.
             for slot in members
                 .iter()
                 .filter(|slot| watermark(cx.replicas, *slot) < self.required)

@@ -107,6 +107,26 @@ impl World {
         pages.len()
     }
 
+    /// S7: the disk of node 0 drops the flushes of a snapshot, and so its watermark. It needs
+    /// [`Setup::for_snapshots`](crate::Setup::for_snapshots).
+    pub fn drop_the_flushes_of_a_snapshot(&mut self) {
+        self.open_with_data();
+        let replica = self.replicas_of(0)[0];
+        self.replicas[replica].disk.forget_flushes();
+        self.take_snapshot();
+        self.write_and_wait(WRITTEN, 1, true);
+        self.cut_power_with_the_gateway();
+        self.drop_flushes(replica, usize::MAX);
+        let stored = self.replicas[replica].stored_catalogue();
+        assert!(stored.is_ok_and(|(_, watermark)| watermark == 0));
+        let file = FileKind::Catalogue;
+        self.allow_lost_history(replica, FilePage { file, page: 0 });
+        self.boot(&Vec::from_iter(0..self.nodes.len()));
+        self.await_service();
+        self.read_without_errors(FAR, 140);
+        self.await_full_redundancy();
+    }
+
     /// A host reads as soon as the volume is served, and again when every replica is back.
     fn boot_in_order(&mut self, boot: Boot) {
         let first: &[usize] = match boot {

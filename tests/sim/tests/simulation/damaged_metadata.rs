@@ -184,6 +184,14 @@ fn the_only_member_restores_each_page_of_the_last_flush_of_its_snapshot_area() {
 }
 
 #[test]
+fn a_member_that_has_lost_a_snapshot_delays_no_take_over() {
+    for replicas in [2, 3] {
+        let setup = with_replicas(with_snapshots(1), replicas);
+        check(setup, replicas, World::drop_the_flushes_of_a_snapshot);
+    }
+}
+
+#[test]
 fn the_only_member_notices_a_lost_dirty_bit() {
     check(plain(1), (), World::lose_a_dirty_bit_of_the_only_member);
 }

@@ -40,6 +40,8 @@ pub struct Report<'a> {
     pub has_unlisted_loss: bool,
     /// The replica was recreated or is known to be rolled back.
     pub needs_full_resync: bool,
+    /// Its watermark covers every complete snapshot (S7). This is known once it has listed its regions.
+    pub has_snapshots: bool,
 }
 
 /// Everything that the decision depends on.
@@ -197,11 +199,13 @@ impl<'a> Facts<'a> {
 /// The test uses the epoch in which a member last stored the set, not the epoch of its last attach.
 /// A session that dies while opening attaches to some replicas and decides nothing; its epoch would
 /// make good members look old, or a rolled-back one look newest.
+///
+/// A member is also rolled back if it lacks a complete snapshot that another has (S7).
 pub fn rolled_back(facts: &Facts) -> Mask {
     let infos = || facts.reports(facts.usable()).map(|report| report.info);
     let last_clear = infos().map(|info| info.set.clean).max().unwrap_or_default();
     let set_epoch = facts.set_epoch();
-    facts.select(
+    let behind = facts.select(
         facts.reached(),
         |Report {
              info, restarted, ..
@@ -214,7 +218,14 @@ pub fn rolled_back(facts: &Facts) -> Mask {
                 && (info.set.clean.0 + 1 < last_clear.0
                     || info.kept_epoch < set_epoch && !missed_store)
         },
-    )
+    );
+    let others = facts.usable() - behind;
+    let incomplete = facts.select(others, |it| !it.has_snapshots);
+    if incomplete == others {
+        behind
+    } else {
+        behind | incomplete
+    }
 }
 
 /// How long the `usable` members wait for the missing ones. `None`: until another one answers.

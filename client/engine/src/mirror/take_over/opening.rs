@@ -26,6 +26,8 @@ pub struct Session {
     pub has_replay: bool,
     /// The session has already reported the loss of the earlier sessions' cached writes.
     pub has_reported_loss: bool,
+    /// The watermark that covers every complete snapshot (S7).
+    pub sealed: u64,
 }
 
 /// The timers of the opening phase.
@@ -159,6 +161,7 @@ impl Opening {
                 restarted: attach.restarted(),
                 has_unlisted_loss: attach.has_unlisted_loss(),
                 needs_full_resync: attach.needs_full_resync(),
+                has_snapshots: attach.stored.watermark >= session.sealed,
             })
         };
         Facts {

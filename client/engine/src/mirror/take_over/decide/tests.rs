@@ -28,6 +28,7 @@ struct Replica {
     state: State,
     info: AttachInfo,
     lists: RegionLists,
+    has_snapshots: bool,
 }
 
 /// A mirror in which every replica is a member, unless a test changes that.
@@ -95,6 +96,7 @@ fn case(states: &[State]) -> Case {
         };
         Replica {
             state: *state,
+            has_snapshots: true,
             info,
             lists: RegionLists {
                 dirty,
@@ -165,13 +167,20 @@ impl Case {
 
     fn facts(&self) -> Facts<'_> {
         let mut reports = Vec::new();
-        for Replica { state, info, lists } in &self.replicas {
+        for Replica {
+            state,
+            info,
+            lists,
+            has_snapshots,
+        } in &self.replicas
+        {
             reports.push((*state != Unreachable).then_some(Report {
                 has_unlisted_loss: info.has_layout_7 && matches!(state, Rebooted | PowerCut),
                 info,
                 lists: Some(lists),
                 restarted: !info.told,
                 needs_full_resync: info.rebuilt,
+                has_snapshots: *has_snapshots,
             }));
         }
         let defined: Mask = (0..reports.len()).collect();
@@ -438,6 +447,17 @@ fn restarted_member_that_is_too_far_behind_is_rolled_back() {
             "{state:?} at clear {clear}, epoch {set_epoch}"
         );
     }
+}
+
+#[test]
+fn member_without_a_complete_snapshot_is_rolled_back_if_another_has_it() {
+    let lacking = |states: &[State]| case(states).with(0, |r| r.has_snapshots = false);
+    let found = |case: Case| rolled_back(&case.facts());
+    assert_eq!(found(lacking(&[PowerCut, PowerCut])), mask(&[0]));
+    assert_eq!(found(lacking(&[PowerCut, Unreachable])), Mask::EMPTY);
+    assert_eq!(found(lacking(&[PowerCut, Recreated])), Mask::EMPTY);
+    let other_is_behind = lacking(&[PowerCut, PowerCut]).with(1, |r| r.info.set.clean.0 = 5);
+    assert_eq!(found(other_is_behind), mask(&[1]), "one member stays");
 }
 
 #[test]
