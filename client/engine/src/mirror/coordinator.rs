@@ -1029,7 +1029,7 @@ impl Mirror {
             replay_complete: self.replay.is_complete(),
             has_replay: self.has_replay(),
             has_reported_loss: self.replay.is_recovering_from_loss(),
-            sealed: self.layers.sealed(),
+            sealed: self.layers.required(),
         }
     }
 

@@ -170,7 +170,7 @@ impl Layers {
     }
 
     /// The watermark that every member had when raft committed the catalogue.
-    pub fn sealed(&self) -> u64 {
+    pub fn required(&self) -> u64 {
         self.required
     }
 
@@ -308,7 +308,7 @@ impl Layers {
         let mut to_raise = Mask::EMPTY;
         if damaged.is_none() {
             // Every member had this watermark when it was committed, so such a member has been
-            // rolled back. A take-over leaves it out, unless the catalogue arrives later.
+            // rolled back. A take-over leaves it out, so the catalogue has changed since then.
             for slot in members
                 .iter()
                 .filter(|slot| watermark(cx.replicas, *slot) < self.required)

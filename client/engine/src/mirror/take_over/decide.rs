@@ -41,7 +41,7 @@ pub struct Report<'a> {
     /// The replica was recreated or is known to be rolled back.
     pub needs_full_resync: bool,
     /// Its watermark covers every complete snapshot (S7). This is known once it has listed its regions.
-    pub has_snapshots: bool,
+    pub covers_snapshots: bool,
 }
 
 /// Everything that the decision depends on.
@@ -158,6 +158,17 @@ impl<'a> Facts<'a> {
         self.select(self.reached(), |report| !report.needs_full_resync)
     }
 
+    /// The usable members that may be kept. One that lacks a complete snapshot has lost flushes, so
+    /// it joins if another has the snapshot (S7).
+    fn candidates(&self) -> Mask {
+        let complete = self.select(self.usable(), |report| report.covers_snapshots);
+        if complete.is_empty() {
+            self.usable()
+        } else {
+            complete
+        }
+    }
+
     /// The newest epoch in which a usable member has stored the set.
     fn set_epoch(&self) -> Epoch {
         let epochs = self.reports(self.usable()).map(|it| it.info.kept_epoch);
@@ -199,13 +210,11 @@ impl<'a> Facts<'a> {
 /// The test uses the epoch in which a member last stored the set, not the epoch of its last attach.
 /// A session that dies while opening attaches to some replicas and decides nothing; its epoch would
 /// make good members look old, or a rolled-back one look newest.
-///
-/// A member is also rolled back if it lacks a complete snapshot that another has (S7).
 pub fn rolled_back(facts: &Facts) -> Mask {
     let infos = || facts.reports(facts.usable()).map(|report| report.info);
     let last_clear = infos().map(|info| info.set.clean).max().unwrap_or_default();
     let set_epoch = facts.set_epoch();
-    let behind = facts.select(
+    facts.select(
         facts.reached(),
         |Report {
              info, restarted, ..
@@ -218,14 +227,7 @@ pub fn rolled_back(facts: &Facts) -> Mask {
                 && (info.set.clean.0 + 1 < last_clear.0
                     || info.kept_epoch < set_epoch && !missed_store)
         },
-    );
-    let others = facts.usable() - behind;
-    let incomplete = facts.select(others, |it| !it.has_snapshots);
-    if incomplete == others {
-        behind
-    } else {
-        behind | incomplete
-    }
+    )
 }
 
 /// How long the `usable` members wait for the missing ones. `None`: until another one answers.
@@ -244,7 +246,7 @@ fn wait_ms(facts: &Facts, usable: Mask) -> Option<u64> {
         return Some(0);
     }
     let is_alone = usable.len() == 1;
-    if is_alone && facts.min_in_sync > 1 {
+    if facts.usable().len() == 1 && facts.min_in_sync > 1 {
         return None;
     }
     if any(&|report| facts.has_stopped_cleanly(report)) {
@@ -263,7 +265,7 @@ fn wait_ms(facts: &Facts, usable: Mask) -> Option<u64> {
 
 /// How the wait ends if no further replica answers. `id_of` gives the replica in a slot.
 pub fn outlook(facts: &Facts, id_of: impl Fn(usize) -> ReplicaId) -> Outlook {
-    let usable = facts.usable();
+    let usable = facts.candidates();
     if usable.is_empty() {
         let replicas: Vec<_> = most_recent_replicas(facts).iter().map(id_of).collect();
         return if replicas.is_empty() {
@@ -281,7 +283,7 @@ pub fn outlook(facts: &Facts, id_of: impl Fn(usize) -> ReplicaId) -> Outlook {
 
 /// Decides whether to go on, and with which members. The facts must already reflect [`rolled_back`].
 pub fn decide(facts: &Facts) -> Decision {
-    let usable = facts.usable();
+    let usable = facts.candidates();
     if usable.is_empty() {
         return Decision::NoMember {
             fallback: most_recent_replicas(facts),

@@ -161,7 +161,7 @@ impl Opening {
                 restarted: attach.restarted(),
                 has_unlisted_loss: attach.has_unlisted_loss(),
                 needs_full_resync: attach.needs_full_resync(),
-                has_snapshots: attach.stored.watermark >= session.sealed,
+                covers_snapshots: attach.stored.watermark >= session.sealed,
             })
         };
         Facts {

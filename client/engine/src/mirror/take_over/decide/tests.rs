@@ -28,7 +28,7 @@ struct Replica {
     state: State,
     info: AttachInfo,
     lists: RegionLists,
-    has_snapshots: bool,
+    covers_snapshots: bool,
 }
 
 /// A mirror in which every replica is a member, unless a test changes that.
@@ -96,7 +96,7 @@ fn case(states: &[State]) -> Case {
         };
         Replica {
             state: *state,
-            has_snapshots: true,
+            covers_snapshots: true,
             info,
             lists: RegionLists {
                 dirty,
@@ -171,7 +171,7 @@ impl Case {
             state,
             info,
             lists,
-            has_snapshots,
+            covers_snapshots,
         } in &self.replicas
         {
             reports.push((*state != Unreachable).then_some(Report {
@@ -180,7 +180,7 @@ impl Case {
                 lists: Some(lists),
                 restarted: !info.told,
                 needs_full_resync: info.rebuilt,
-                has_snapshots: *has_snapshots,
+                covers_snapshots: *covers_snapshots,
             }));
         }
         let defined: Mask = (0..reports.len()).collect();
@@ -450,14 +450,22 @@ fn restarted_member_that_is_too_far_behind_is_rolled_back() {
 }
 
 #[test]
-fn member_without_a_complete_snapshot_is_rolled_back_if_another_has_it() {
-    let lacking = |states: &[State]| case(states).with(0, |r| r.has_snapshots = false);
-    let found = |case: Case| rolled_back(&case.facts());
-    assert_eq!(found(lacking(&[PowerCut, PowerCut])), mask(&[0]));
-    assert_eq!(found(lacking(&[PowerCut, Unreachable])), Mask::EMPTY);
-    assert_eq!(found(lacking(&[PowerCut, Recreated])), Mask::EMPTY);
-    let other_is_behind = lacking(&[PowerCut, PowerCut]).with(1, |r| r.info.set.clean.0 = 5);
-    assert_eq!(found(other_is_behind), mask(&[1]), "one member stays");
+fn member_without_a_complete_snapshot_is_left_out_if_another_has_it() {
+    let lacking = |states: &[State]| {
+        let case = case(states).layout_7();
+        case.with(0, |r| r.covers_snapshots = false)
+    };
+    assert_eq!(lacking(&[PowerCut, PowerCut]).plan().keep, mask(&[1]));
+    assert_eq!(lacking(&[PowerCut, Recreated]).plan().keep, mask(&[0]));
+    // It is no second opinion, but it can become the second replica.
+    for min_in_sync in [1, 2] {
+        let case = Case {
+            min_in_sync,
+            ..lacking(&[PowerCut, PowerCut, Unreachable])
+        };
+        let ms = LONE_SURVIVOR_WAIT_MS;
+        assert_eq!(outlook(&case.facts(), id), Outlook::Timer { ms });
+    }
 }
 
 #[test]
