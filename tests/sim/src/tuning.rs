@@ -1,5 +1,5 @@
-//! Nearby reads, a short node timeout, worker threads, skipped flushes, scattered writes, and elections
-//! that start when the leader's streams end.
+//! Nearby reads, a short node timeout, worker threads, skipped flushes, scattered writes, files, and
+//! elections that start when the leader's streams end.
 
 use client::mirror::Reach;
 use client::volume::{SessionInput, Surroundings};
@@ -33,6 +33,8 @@ pub struct Tuning {
     /// One bit per node: in layout 7, its replicas defer dirty bits and journal checksums, although
     /// they are small. If there is such a node, sessions make cuts.
     pub scattered_nodes: u64,
+    /// One bit per node: its containers are files instead of devices.
+    pub file_nodes: u64,
     /// One bit per node: it converts its replicas to layout 7, from this time in microseconds.
     pub layout_7_nodes: u64,
     pub layout_7_from: u64,
@@ -59,6 +61,7 @@ impl Setup {
             worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
             skips_flushes: rng.chance(700),
             old_gateway: None,
+            file_nodes: Rng::new(self.seed ^ 0xf11e_u64 << 32).pick(&[0, 0b0110, u64::MAX]),
             layout_7_nodes: 0,
             layout_7_from: 0,
             scattered_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),

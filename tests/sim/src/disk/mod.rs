@@ -423,6 +423,8 @@ pub struct Disk {
     logged: BTreeMap<u64, LoggedBlock>,
     segments: segments::Segments,
     pub format: Format,
+    /// A container in a file, where unwritten and punched blocks read as zeroes.
+    is_file: bool,
     /// The first page of the block map.
     map_at: u64,
     in_flight: BTreeMap<OpId, InFlight>,
@@ -465,6 +467,11 @@ impl Disk {
         self
     }
 
+    pub fn set_file(&mut self) {
+        self.is_file = true;
+        self.data.unwritten = 0;
+    }
+
     /// The disk of a deleted replica.
     pub fn gone() -> Self {
         Self::of_bytes(0, 0, 0)
@@ -496,6 +503,7 @@ impl Disk {
             logged: BTreeMap::new(),
             segments: segments::Segments::default(),
             format: Format::V3,
+            is_file: false,
             map_at: map_at / PAGE,
             in_flight: BTreeMap::new(),
             spoiled: Vec::new(),
@@ -920,7 +928,9 @@ impl Disk {
             }
             // Some discards leave the data in place, as for part of a thin chunk.
             DiskIo::Punch { offset, .. }
-                if self.format.has_old_contents() && (offset / PAGE).is_multiple_of(3) =>
+                if self.format.has_old_contents()
+                    && !self.is_file
+                    && (offset / PAGE).is_multiple_of(3) =>
             {
                 (DiskData::None, None)
             }

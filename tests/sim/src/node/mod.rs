@@ -515,6 +515,10 @@ impl World {
         core.set_checksum_memory(r.checksum_memory.get_or_insert_with(new_memory).clone());
         core.set_log_pages(LOG_PAGES);
         core.set_bulk_copy_blocks(1);
+        if (self.setup.tuning.file_nodes >> r.node) & 1 == 1 {
+            r.disk.set_file();
+            core.trust_punches();
+        }
         if (self.setup.tuning.scattered_nodes >> r.node) & 1 == 1 {
             core.treat_writes_as_scattered();
         }

@@ -621,7 +621,8 @@ impl ReplicaCore {
         self.unflushed.set_memory(memory);
     }
 
-    /// Says that discarded blocks read as zeroes on this medium, as they do in a file.
+    /// Says that discarded blocks read as zeroes on this medium, as they do in a file. Call it
+    /// before the first input.
     pub fn trust_punches(&mut self) {
         self.disk.punch_erases = true;
     }

@@ -18,8 +18,8 @@
 //! region is served makes the punches durable. A block that cannot be punched becomes unverified,
 //! never zero. The allocation journal exempts blocks that a killed process had written.
 //!
-//! Layout 4 does not sweep, because it never trusts a block whose allocation is unknown (see
-//! `format`).
+//! Later layouts never serve a block whose allocation is unknown (see `format`), so they need no
+//! such guarantee. In a file, they punch what they can when they open (see `recovery::leftovers`).
 
 mod entries;
 pub(crate) mod page_versions;

@@ -54,6 +54,18 @@ impl StoredLog {
         }
     }
 
+    /// Whether the replay allocates this block, whatever the block map says.
+    pub(super) fn allocates(&self, block: u64) -> bool {
+        match self {
+            Self::None => false,
+            Self::Layout5(contents) => contents.blocks.contains_key(&block),
+            Self::Layout7(log) => {
+                log.contents.blocks.contains_key(&block)
+                    || log.contents.checksums.contains_key(&block)
+            }
+        }
+    }
+
     /// Whether a durable record is missing, so that unknown blocks have lost writes (W6).
     pub(super) fn has_lost_writes(&self) -> bool {
         match self {

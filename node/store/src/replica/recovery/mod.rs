@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `open` | the procedures that open and create a replica; start here |
 //! | `allocations` | their last steps, for the first writes that no flush has covered |
+//! | `leftovers` | the last step in a file, which erases the bytes of unallocated blocks |
 //! | `offline`, `history_offline` | the blocks and the versions of a replica without a core |
 //! | `home` | the loader of the bitmaps and the write log |
 //! | `history` | the loader of the catalogue and the snapshot area |
@@ -16,6 +17,7 @@ mod allocations;
 mod history;
 mod history_offline;
 pub(crate) mod home;
+mod leftovers;
 pub(crate) mod offline;
 pub(crate) mod open;
 pub(crate) mod storage;

@@ -83,6 +83,8 @@ async fn open(
     replica.recover_allocations(&storage).await?;
     if replica.superblock.layout_kind() == LayoutKind::V3 {
         replica.punch_unmapped(&storage).await;
+    } else if storage.punch_erases() {
+        replica.punch_leftovers(&storage).await;
     }
     // A crash may have lost or torn writes in any dirty region (R8).
     replica.dirty.suspect_all_dirty();

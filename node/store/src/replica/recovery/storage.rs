@@ -49,6 +49,7 @@ struct Exchange {
     completed: Option<(u32, Outcome)>,
     ends_cache_generation: bool,
     area_limits: Option<AreaLimits>,
+    punch_erases: bool,
 }
 
 /// A replica's files, as a procedure sees them.
@@ -113,6 +114,11 @@ impl Storage {
     /// The driver gets [`Output::EraOver`] before any later operation.
     pub(super) fn end_cache_generation(&self) {
         self.exchange().ends_cache_generation = true;
+    }
+
+    /// Whether punched blocks read as zeroes.
+    pub(super) fn punch_erases(&self) -> bool {
+        self.exchange().punch_erases
     }
 
     pub(super) fn area_limits(&self) -> AreaLimits {
@@ -187,6 +193,7 @@ impl<T> Procedure<T> {
             DiskData::Read(bytes) => bytes,
             DiskData::None => Vec::new(),
         };
+        self.storage.exchange().punch_erases = disk.punch_erases;
         self.storage.exchange().completed =
             completed.map(|(number, result)| (number, result.map(into_bytes)));
         let result = poll(self.future.as_mut());

@@ -9,6 +9,7 @@ mod full;
 mod history;
 mod layout4;
 mod layout7;
+mod leftovers;
 mod legacy_log;
 mod loader;
 mod rig;

@@ -147,6 +147,8 @@ pub struct Rig {
     pub checksum_memory: Option<ChecksumMemory>,
     /// The next core treats all writes as scattered.
     pub is_scattered: bool,
+    /// The container is a file, so a punch erases.
+    is_file: bool,
 }
 
 /// The seeds of a simulation: `MD99_SEEDS` of them from `MD99_SEED` on, or else the first `default`
@@ -293,6 +295,7 @@ impl Rig {
             share: Some(history::PoolShare::UNLIMITED),
             checksum_memory: None,
             is_scattered: false,
+            is_file: false,
         };
         rig.core.set_area_limits(history::AreaLimits::SMALL);
         rig.take(out);
@@ -347,7 +350,24 @@ impl Rig {
         if let Some(memory) = &self.checksum_memory {
             self.core.set_checksum_memory(memory.clone());
         }
+        if self.is_file {
+            self.core.trust_punches();
+        }
         self.take(out);
+    }
+
+    /// From now on, punched blocks read as zeroes, and the core knows that.
+    pub fn move_to_file(&mut self) {
+        self.is_file = true;
+        self.core.trust_punches();
+    }
+
+    fn punched_byte(&self) -> u8 {
+        if self.is_file {
+            0
+        } else {
+            fill_of(self.format)
+        }
     }
 
     /// Creates the replica again over whatever the disk holds.
@@ -463,7 +483,7 @@ impl Rig {
                             self.data.unsynced.push(Change {
                                 offset,
                                 bytes: None,
-                                fill: fill_of(self.format),
+                                fill: self.punched_byte(),
                                 len,
                                 ended: false,
                                 op,
@@ -636,7 +656,8 @@ impl Rig {
             DiskIo::Punch { offset, len } => {
                 let at = *offset as usize;
                 let len = *len as usize;
-                self.data.current[at..at + len].fill(fill_of(self.format));
+                let byte = self.punched_byte();
+                self.data.current[at..at + len].fill(byte);
                 self.data.end(op);
             }
             DiskIo::Provide { offset, len } | DiskIo::Release { offset, len } => {

@@ -224,7 +224,7 @@ fn the_only_member_notices_at_once_that_its_dirty_bitmap_is_old() {
 #[test]
 fn the_only_member_erases_discarded_bytes_durably_before_it_answers() {
     let mut rig = ready();
-    rig.core.trust_punches();
+    rig.move_to_file();
     store_set(&mut rig, 1);
     rig.done(Request::Discard {
         block: BlockIndex(5),
