@@ -241,11 +241,13 @@ fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, 
 /// leave a block only in the log (W3).
 fn is_equal_after_replay(a: &Replica, b: &Replica, block: u64) -> bool {
     let replayed = |r| match home_versions(r, block..block + 1, true)[0] {
-        Version::Data(bytes, _) => bytes,
-        _ => None,
+        Version::Absent | Version::Zero => Some(None),
+        Version::Data(Some(bytes), _) => Some(Some(&bytes[..])),
+        Version::Data(None, _) | Version::Bad | Version::Unknown => None,
     };
     let is_in_segments = |r: &Replica| r.disk.may_have_segments() && r.disk.logged(block).is_some();
-    (is_in_segments(a) || is_in_segments(b)) && replayed(a) == replayed(b)
+    (is_in_segments(a) || is_in_segments(b))
+        && matches!((replayed(a), replayed(b)), (Some(a), Some(b)) if same(a, b))
 }
 
 /// A block's contents after losing every cache, or `Err` if it would be unreadable.
