@@ -242,7 +242,8 @@ impl Disk {
             .collect();
         let blocks = &self.area.blocks;
         let healed = &mut self.healed;
-        let spoiled = &mut self.spoiled;
+        let in_area = &mut self.spoiled_in_area;
+        let mut spoiled = Vec::new();
         let slots = self.area.file.sync(mark, u64::MAX, &mut |_, content| {
             let Some(&block) = content
                 .as_ref()
@@ -252,6 +253,7 @@ impl Disk {
             };
             let n = rng.below(1000);
             if n >= lost + misdirected {
+                in_area.remove(&block);
                 healed.push(block);
                 return SilentFault::None;
             }
@@ -263,6 +265,8 @@ impl Disk {
             spoiled.push(victim);
             SilentFault::Misdirected(page)
         });
+        self.spoiled_in_area.extend(&spoiled);
+        self.spoiled.extend(spoiled);
         for slot in slots {
             self.area
                 .misplaced

@@ -436,6 +436,9 @@ pub struct Disk {
     /// The next loss of the cache keeps none of its writes.
     pub loses_unsynced: bool,
     healed: Vec<u64>,
+    /// The blocks with a corrupt version in the snapshot area. A punch of the data extent does not
+    /// repair them.
+    spoiled_in_area: BTreeSet<u64>,
     torn: Torn,
     /// The last flushes since the replica opened, oldest first.
     flushes: VecDeque<flushes::Flush>,
@@ -511,6 +514,7 @@ impl Disk {
             rotten: false,
             loses_unsynced: false,
             healed: Vec::new(),
+            spoiled_in_area: BTreeSet::new(),
             torn: Torn::default(),
             flushes: VecDeque::new(),
         }
@@ -974,6 +978,7 @@ impl Disk {
         let pages = self.data.pages.len() as u64;
         let patched = self.data.patched.clone();
         let healed = &mut self.healed;
+        let in_area = &mut self.spoiled_in_area;
         let spoiled = self.data.sync(mark, end, &mut |at, content| {
             // A punch cannot be dropped or misdirected.
             let n = if betrays && content.is_some() {
@@ -987,7 +992,8 @@ impl Disk {
             if n < lost + misdirected {
                 return SilentFault::Misdirected((at + 1 + rng.below(pages.max(2) - 1)) % pages);
             }
-            if !patched.contains(&at) {
+            if !patched.contains(&at) && (content.is_some() || !in_area.contains(&at)) {
+                in_area.remove(&at);
                 healed.push(at);
             }
             SilentFault::None
