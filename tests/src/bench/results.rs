@@ -264,6 +264,8 @@ impl Results {
             };
         }
         let memory_mib = memory_bytes >> 20;
+        // The name of the kernel's build follows its version.
+        let kernel = kernel.split(['-', '+']).next().unwrap_or(kernel);
         let parameters = &about.parameters;
         format!(
             "{processor}, {processors} processors, {memory_mib} MiB of memory, {kernel}. {parameters}\n\n{ratios}\n{values}"
