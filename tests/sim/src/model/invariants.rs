@@ -266,7 +266,7 @@ fn matches_checksum(r: &Replica, block: u64) -> Option<bool> {
 
 /// A map page on the medium, if its presence bit is set. A power cut may leave a page without its
 /// bit.
-fn map_page(r: &Replica, index: u64) -> &Content {
+pub(super) fn map_page(r: &Replica, index: u64) -> &Content {
     let at = index / BITMAP_BITS;
     let bit = (index % BITMAP_BITS) as usize;
     let presence = r.disk.meta.durable(r.layout.presence(at) / PAGE);

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use node::replica::layout::MAP_BLOCKS;
 use node::replica::recovery::{Located, Offline};
 use node::replica::{DiskIo, FileKind, Format};
 use proto::catalogue::Catalogue;
@@ -14,7 +15,7 @@ use proto::limits::REGION_BLOCKS;
 
 use super::Model;
 use super::images::Content;
-use super::invariants::home_versions;
+use super::invariants::{home_versions, map_page};
 use crate::checker::Checker;
 use crate::disk::PAGE;
 use crate::env::Env;
@@ -235,6 +236,32 @@ impl Replica {
             && self
                 .stored_catalogue()
                 .is_ok_and(|(catalogue, _)| changes_root(&catalogue))
+    }
+
+    /// A layer's block in the data extent, if a power cut may have torn the checksums of its dirty
+    /// region. The map page's first sector still has the block's state, and the replica salvages its
+    /// checksum (R10). Layout 7 may write a map page after the layer was sealed (W3).
+    fn despite_torn_map(&self, block: u64, layer: Generation) -> Option<Version<'_>> {
+        let is_dirty = self.observed.dirty.get((block / REGION_BLOCKS) as usize) == Some(&true);
+        let located = self.locate(block..block + 1, Some(layer), false, true)?[0];
+        if !is_dirty || located != Located::Home {
+            return None;
+        }
+        let index = block / MAP_BLOCKS;
+        let (map, _) = self
+            .codec()
+            .decode_map(map_page(self, index).as_ref()?, index);
+        let at = (block % MAP_BLOCKS) as usize;
+        if map.is_disowned(at) {
+            None
+        } else if map.is_allocated(at) {
+            let bytes = self.disk.data.durable(block).as_ref()?;
+            Some(Version::Data(Some(bytes), block_sum(bytes)))
+        } else if map.is_zero(at) {
+            Some(Version::Zero)
+        } else {
+            Some(Version::Absent)
+        }
     }
 
     /// Whether the superblock on the medium says that dirty bits are deferred (W9).
@@ -486,6 +513,17 @@ impl Model {
             let Some(block) = volume.block_of(r.mirror, at) else {
                 continue;
             };
+            let is_excused = || {
+                self.may_have_bad_version(replicas, replica, at)
+                    || may_lack_history(replicas, replica)
+                    || matches!(version, Version::Bad | Version::Unknown) && r.may_have_torn_map(at)
+            };
+            let version = match version {
+                Version::Unknown if !is_excused() => {
+                    r.despite_torn_map(at, image.layer).unwrap_or(version)
+                }
+                _ => version,
+            };
             match (version, image.content(block)) {
                 (_, Content::Unchecked) | (Version::Zero, Content::Zero) => {}
                 (Version::Data(Some(bytes), _), Content::Data(known))
@@ -493,9 +531,7 @@ impl Model {
                 (Version::Zero, _) => seen.push((block, Some(Content::Zero))),
                 (Version::Absent, _) => seen.push((block, None)),
                 _ if version.is_intact() => seen.push((block, version.verified().map(Content::of))),
-                _ if self.may_have_bad_version(replicas, replica, at)
-                    || may_lack_history(replicas, replica) => {}
-                (Version::Bad | Version::Unknown, _) if r.may_have_torn_map(at) => {}
+                _ if is_excused() => {}
                 _ => {
                     let state = if let Version::Data(..) = version {
                         "corrupt".into()

@@ -89,7 +89,30 @@ impl World {
         self.until("nothing is dirty", |w| w.is_clean());
         let volume = self.current().id;
         self.give_order(Order::Request(SnapshotRequest::Flatten { volume }));
-        let mut running = self.model.members_of(&self.replicas, volume, 0);
+        self.tear_next_map_pages();
+        self.read_blocks(0, 200);
+    }
+
+    /// All nodes lose power while they store the checksum of a logged write whose layer is sealed
+    /// already. That tears the map page of every replica.
+    pub fn tear_map_pages_under_a_sealed_layer(&mut self) {
+        self.open();
+        self.write_blocks(0, 200);
+        self.until("nothing is dirty", |w| w.is_clean());
+        let snapshot = self.begin_snapshot(vec![self.current().id]);
+        self.until("the catalogue is being stored", |w| {
+            w.replicas.iter().any(|r| r.disk.area.bytes() > 0)
+        });
+        // The flush that seals the layer leaves this write in the log (W3).
+        self.write_blocks(7, 1);
+        self.await_snapshot(&snapshot);
+        self.tear_next_map_pages();
+        self.read_blocks(0, 200);
+    }
+
+    /// Cuts the power of each node while it writes its first map page, and then starts all again.
+    fn tear_next_map_pages(&mut self) {
+        let mut running = self.model.members_of(&self.replicas, self.current().id, 0);
         while !running.is_empty() && self.failure().is_none() {
             let is_writing_map = |w: &Self, replica: usize| {
                 let r = &w.replicas[replica];
@@ -110,7 +133,6 @@ impl World {
         for node in 0..3 {
             self.start_node(node);
         }
-        self.read_blocks(0, 200);
     }
 
     /// Cuts the power of a replica's node so that its first map page is torn.

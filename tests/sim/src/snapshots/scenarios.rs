@@ -16,7 +16,7 @@ use crate::world::{MS, SECOND, World};
 const DELAYED_AFTER: u64 = 300 * MS;
 
 impl World {
-    fn begin_snapshot(&mut self, volumes: Vec<VolumeId>) -> SnapshotRef {
+    pub(super) fn begin_snapshot(&mut self, volumes: Vec<VolumeId>) -> SnapshotRef {
         let snapshot = SnapshotRef {
             volume: volumes[0],
             name: self.snapshots.new_name(),
@@ -33,7 +33,7 @@ impl World {
         self.model.images().named(snapshot).is_some()
     }
 
-    fn await_snapshot(&mut self, snapshot: &SnapshotRef) {
+    pub(super) fn await_snapshot(&mut self, snapshot: &SnapshotRef) {
         self.await_that(Checker::Waits, "a snapshot does not complete", |w| {
             w.is_complete(snapshot)
         });

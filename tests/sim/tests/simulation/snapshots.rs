@@ -229,6 +229,18 @@ fn torn_map_pages_during_a_flattening_lose_no_block() {
 }
 
 #[test]
+fn torn_map_pages_under_a_sealed_layer_lose_no_block() {
+    let counters = scenario(
+        Setup::for_snapshots(1).with_only_layout_7(),
+        World::tear_map_pages_under_a_sealed_layer,
+    );
+    assert!(
+        counters.snapshots == 1 && counters.medium == 0,
+        "{counters:?}"
+    );
+}
+
+#[test]
 fn a_live_restore_keeps_the_writes_of_hosts_and_survives_its_owner() {
     for encrypted in [false, true] {
         let counters = scenario(
