@@ -433,7 +433,10 @@ impl Model {
         }
         let stored = match own {
             _ if !r.is_layered() => r.block(at, false),
-            Version::Data(bytes, _) if !volume.damage.rewritten.contains(&(replica, at)) => bytes,
+            // A failed write may have replaced the damaged data in the cache.
+            Version::Data(bytes, _) if !volume.damage.rewritten.contains(&(replica, at)) => {
+                r.cached_version(at, layer).or(bytes)
+            }
             _ => None,
         };
         if let Some(Err(why)) =

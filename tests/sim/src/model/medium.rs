@@ -167,6 +167,16 @@ impl Replica {
         } else {
             Located::Home
         };
+        self.data_at(located, block, durable)
+    }
+
+    /// The data of a block's own version in one layer, as a read through the cache returns it.
+    pub(super) fn cached_version(&self, block: u64, layer: Generation) -> Option<&Bytes> {
+        let located = self.locate(block..block + 1, Some(layer), true, false)?[0];
+        self.data_at(located, block, false)
+    }
+
+    fn data_at(&self, located: Located, block: u64, durable: bool) -> Option<&Bytes> {
         match located {
             Located::Home => self.disk.block(block, durable),
             Located::Area { offset, .. } => {
