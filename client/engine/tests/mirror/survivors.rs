@@ -115,6 +115,24 @@ fn lone_member_that_stopped_cleanly_goes_on_at_once() {
 }
 
 #[test]
+fn member_that_lost_power_repairs_one_that_stopped_cleanly_in_every_layout() {
+    for mut rig in [Rig::new(2), Rig::with_stamps(2)] {
+        rig.write(7, 1);
+        rig.write(8, 1);
+        rig.flush();
+        rig.replicas[0].stop_cleanly();
+        rig.replicas[0].put(7, Block::bad(2));
+        rig.replicas[0].put(8, Block::unreadable(1));
+        rig.replicas[1].cut_power();
+        rig.take_over();
+        assert_eq!([7, 8].map(|it| rig.read_within(it, 100)), [Some(1); 2]);
+        assert_eq!((rig.members(), rig.power_ons), (vec![0, 1], 1));
+        rig.must_heal();
+        assert_eq!([7, 8].map(|it| rig.replicas[0].holds(it)), [1; 2]);
+    }
+}
+
+#[test]
 fn running_member_with_a_bad_map_page_goes_on_at_once() {
     let mut rig = Rig::with_stamps(2);
     rig.write(300, 1);

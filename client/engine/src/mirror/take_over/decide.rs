@@ -196,9 +196,16 @@ impl<'a> Facts<'a> {
     /// Beside a member that has lost power, a clean stop does not count. That member then stays in
     /// the set, and its copies can repair damage.
     fn has_kept_cache(&self, report: Report) -> bool {
-        let has_power_failed = || self.reports(self.usable()).any(|it| it.has_unlisted_loss);
+        let has_power_failed = || self.reports(self.usable()).any(has_lost_power);
         report.info.kept || self.has_stopped_cleanly(report) && !has_power_failed()
     }
+}
+
+/// A replica that had an earlier layout than 7 when it lost its cache has no unlisted loss. Only its
+/// suspect regions show that it may lack writes.
+fn has_lost_power(report: Report) -> bool {
+    let info = report.info;
+    report.has_unlisted_loss || info.suspect > 0 && !info.kept && !info.stopped_cleanly
 }
 
 /// The reached members that a comparison with the others shows to be rolled back (R6).

@@ -249,7 +249,7 @@ fn members_that_lost_nothing_are_kept() {
             case(&[Running, Unreachable, Unreachable]).after(0),
             "keep {0}, hold reads",
         ),
-        (case(&[Stopped, PowerCut]), "keep {0}, hold reads"),
+        (case(&[Stopped, Stopped]), "keep {0, 1}"),
         (case(&[Killed, PowerCut, Killed]), "keep {0, 2}, hold reads"),
         (case(&[Running, Running]).non_members(&[1]), "keep {0}"),
     ]);
@@ -276,6 +276,17 @@ fn losing_every_cache_is_replayed_or_reported() {
             case(&[PowerCut, PowerCut]).with(0, |r| r.info.told = true),
             "keep {0, 1}",
         ),
+    ]);
+}
+
+#[test]
+fn a_clean_stop_excludes_no_member_that_lost_power() {
+    let both = || case(&[Stopped, PowerCut]);
+    let converted = |r: &mut Replica| r.info.has_layout_7 = true;
+    check([
+        (both(), "keep {0, 1}, report loss"),
+        (both().layout_7(), "keep {0, 1}, report loss"),
+        (both().with(0, converted), "keep {0, 1}, report loss"),
     ]);
 }
 
