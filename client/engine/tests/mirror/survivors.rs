@@ -133,6 +133,21 @@ fn member_that_lost_power_repairs_one_that_stopped_cleanly_in_every_layout() {
 }
 
 #[test]
+fn member_that_stopped_cleanly_wins_a_tie_against_one_that_lost_power() {
+    for (stopped, cut) in [(0, 1), (1, 0)] {
+        let mut rig = Rig::new(3);
+        rig.write(7, 1);
+        flush_dropped_by(&mut rig, cut, 7, 2);
+        rig.replicas[stopped].stop_cleanly();
+        rig.replicas[cut].cut_power();
+        rig.lose_silently(2);
+        rig.take_over();
+        assert_eq!(rig.read_within(7, LONE_WAIT_MS), Some(2));
+        assert_eq!((rig.members(), rig.replicas[cut].holds(7)), (vec![0, 1], 2));
+    }
+}
+
+#[test]
 fn running_member_with_a_bad_map_page_goes_on_at_once() {
     let mut rig = Rig::with_stamps(2);
     rig.write(300, 1);

@@ -42,6 +42,8 @@ pub struct Candidate<'a> {
     pub stale: BlockMask,
     /// Its page cache survived any restart, so it holds every write that it answered.
     pub cache_intact: bool,
+    /// Its previous process flushed every write that it had answered.
+    pub stopped_cleanly: bool,
     /// It reported a damaged block-map page over the region.
     pub bad_map: bool,
 }
@@ -309,7 +311,9 @@ fn votes(source: &Candidate, sources: &[&Candidate], i: usize) -> usize {
 /// 3. A hole loses against data, unless its stamp is later. A lost map page makes holes of data.
 /// 4. The majority decides, because a disk that has lost a write is alone with its contents.
 /// 5. During reconciliation, the later stamp wins even if it is not exact, and then a dirty region.
-/// 6. Data wins against a hole, and then the joining replicas vote too.
+/// 6. Data wins against a hole.
+/// 7. During reconciliation, a member that stopped cleanly wins against one that did not.
+/// 8. The joining replicas vote too.
 fn newest_verified<'a>(
     region: &Region,
     sources: &[&'a Candidate<'a>],
@@ -343,6 +347,7 @@ fn newest_verified<'a>(
                 .reconciling
                 .then_some((Reverse(stamp(c).stamp), c.rank)),
             !c.hashes[i].allocated,
+            region.reconciling && !c.stopped_cleanly,
             Reverse(all_votes(c)),
             c.rank,
         )
@@ -450,6 +455,7 @@ mod tests {
             verifier: false,
             stale: BlockMask::default(),
             cache_intact: false,
+            stopped_cleanly: false,
             bad_map: false,
         };
         let region = Region {

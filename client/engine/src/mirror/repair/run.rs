@@ -464,6 +464,7 @@ impl Run {
                     BlockMask::ALL
                 },
                 cache_intact: attach.info().kept,
+                stopped_cleanly: attach.info().stopped_cleanly,
                 bad_map: attach.has_bad_map(region),
             }
         };

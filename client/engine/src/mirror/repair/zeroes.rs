@@ -125,6 +125,7 @@ mod tests {
             verifier: false,
             stale: BlockMask::default(),
             cache_intact: true,
+            stopped_cleanly: false,
             bad_map: false,
         };
         let region = Region {

@@ -193,19 +193,20 @@ impl<'a> Facts<'a> {
 
     /// Whether the member holds every write that it has answered, flushed or not.
     ///
-    /// Beside a member that has lost power, a clean stop does not count. That member then stays in
-    /// the set, and its copies can repair damage.
+    /// Beside a member that has lost power, a clean stop does not count. Unless a third member has
+    /// lost nothing, both then stay in the set, and either can repair the other's damage.
     fn has_kept_cache(&self, report: Report) -> bool {
         let has_power_failed = || self.reports(self.usable()).any(has_lost_power);
         report.info.kept || self.has_stopped_cleanly(report) && !has_power_failed()
     }
 }
 
-/// A replica that had an earlier layout than 7 when it lost its cache has no unlisted loss. Only its
-/// suspect regions show that it may lack writes.
+/// Suspect regions count too, because a replica that lost its cache under an earlier layout than 7
+/// reports no unlisted loss.
 fn has_lost_power(report: Report) -> bool {
     let info = report.info;
-    report.has_unlisted_loss || info.suspect > 0 && !info.kept && !info.stopped_cleanly
+    let has_crashed = report.restarted && !info.kept && !info.stopped_cleanly;
+    report.has_unlisted_loss || has_crashed && info.suspect > 0
 }
 
 /// The reached members that a comparison with the others shows to be rolled back (R6).

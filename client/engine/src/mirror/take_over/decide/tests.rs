@@ -287,6 +287,11 @@ fn a_clean_stop_excludes_no_member_that_lost_power() {
         (both(), "keep {0, 1}, report loss"),
         (both().layout_7(), "keep {0, 1}, report loss"),
         (both().with(0, converted), "keep {0, 1}, report loss"),
+        // A running member has a suspect region under a damaged map page.
+        (
+            both().with(1, |r| r.info.told = true),
+            "keep {0}, hold reads",
+        ),
     ]);
 }
 
