@@ -78,6 +78,8 @@ pub struct SimFile {
     unsynced: BTreeSet<u64>,
     /// Pages in which a failed write left part of the earlier contents.
     patched: BTreeSet<u64>,
+    /// What a power cut has left in the pages that it tore.
+    torn_by_cut: BTreeMap<u64, Content>,
     /// The sequence number of the last write.
     seq: u64,
     /// Counts the changes of the medium, and those of the cache that are not writes.
@@ -94,6 +96,7 @@ impl SimFile {
             pages: vec![Page::default(); (bytes / PAGE) as usize],
             unsynced: BTreeSet::new(),
             patched: BTreeSet::new(),
+            torn_by_cut: BTreeMap::new(),
             seq: 0,
             changes: 0,
             unwritten: 0,
@@ -287,10 +290,19 @@ impl SimFile {
                 0 => page.durable.clone(),
                 1 => volatile.last().expect("unsynced").1.clone(),
                 2 => version(rng),
-                _ => torn(&version(rng), &version(rng), self.unwritten, rng),
+                _ => {
+                    let left = torn(&version(rng), &version(rng), self.unwritten, rng);
+                    self.torn_by_cut.insert(at, left.clone());
+                    left
+                }
             };
             page.settle(left, &volatile);
         }
+    }
+
+    /// Whether the medium still holds what a power cut has left of a write to this page.
+    pub fn is_torn_by_cut(&self, page: u64) -> bool {
+        self.torn_by_cut.get(&page) == Some(self.durable(page))
     }
 
     /// A copy of the durable contents.
@@ -301,6 +313,7 @@ impl SimFile {
         });
         Self {
             pages: pages.collect(),
+            torn_by_cut: self.torn_by_cut.clone(),
             unwritten: self.unwritten,
             ..Self::new(0)
         }

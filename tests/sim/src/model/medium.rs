@@ -248,16 +248,17 @@ impl Replica {
                 .is_ok_and(|(catalogue, _)| changes_root(&catalogue))
     }
 
-    /// A layer's block in the data extent, if a power cut may have torn the checksums of its dirty
+    /// A layer's block in the data extent, if a power cut has torn the checksums of its dirty
     /// region. The map page's first sector still has the block's state, and the replica salvages its
     /// checksum (R10). Layout 7 may write a map page after the layer was sealed (W3).
     fn despite_torn_map(&self, block: u64, layer: Generation) -> Option<Version<'_>> {
         let is_dirty = self.observed.dirty.get((block / REGION_BLOCKS) as usize) == Some(&true);
         let located = self.locate(block..block + 1, Some(layer), false, true)?[0];
-        if !is_dirty || located != Located::Home {
+        let index = block / MAP_BLOCKS;
+        let is_torn = self.disk.meta.is_torn_by_cut(self.layout.map(index) / PAGE);
+        if !is_torn || !is_dirty || located != Located::Home {
             return None;
         }
-        let index = block / MAP_BLOCKS;
         let (map, _) = self
             .codec()
             .decode_map(map_page(self, index).as_ref()?, index);
