@@ -542,6 +542,7 @@ mod tests {
                 verifier: false,
                 stale: BlockMask::default(),
                 cache_intact: false,
+                stopped_cleanly: false,
                 bad_map: false,
             };
             let proven = matches_members(&copy(contents, 1, true), &[&member], 0);
