@@ -107,7 +107,7 @@ long_test() {
             ;;
         deployment)
             provide lintian:lintian ansible-playbook:ansible-core
-            can_boot_debian "$1" release-files lintian ansible-playbook python3 && step "$1" tests/vm/deployment
+            can_boot_debian "$1" release-files lintian ansible-playbook python3 faketime && step "$1" tests/vm/deployment
             ;;
         upgrade)
             provide gpg:gpg gpg-agent:gpg-agent
