@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create network namespaces, mounts and loop devices, and leave orphans for init to reap.
       options: --privileged --init --volume /dev:/dev
       volumes:
@@ -49,7 +49,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       volumes:
         - /usr/local/lib/android:/unused/android
         - /usr/local/.ghcup:/unused/ghcup

@@ -143,7 +143,7 @@ pub fn report_wait(status: &str) {
 
 /// Does nothing unless a service manager has set `NOTIFY_SOCKET`.
 fn notify(state: NotifyState) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
+    if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
 }

@@ -50,7 +50,7 @@ fn parse(
         from_now(Duration::from_millis(ms))
     } else if text.len() == "2031-01-31".len() {
         text.parse::<Date>()
-            .and_then(|date| date.to_zoned(TimeZone::UTC))
+            .and_then(|date| date.to_zoned_datetime(TimeZone::UTC))
             .map(|midnight| midnight.timestamp())
     } else {
         text.parse::<Timestamp>()

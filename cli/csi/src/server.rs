@@ -46,7 +46,7 @@ pub struct Config {
 
 /// The path in an endpoint of the form `unix:///PATH`.
 pub fn socket_path(endpoint: &str) -> Result<PathBuf, String> {
-    let path = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
+    let path = endpoint.trim_prefix("unix://");
     if path.starts_with('/') {
         Ok(path.into())
     } else {

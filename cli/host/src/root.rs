@@ -42,9 +42,7 @@ impl Root {
         let path = path.as_ref();
         match self {
             Self::Own => path.to_owned(),
-            Self::Of(pid) => {
-                Path::new(&format!("/proc/{pid}/root")).join(path.strip_prefix("/").unwrap_or(path))
-            }
+            Self::Of(pid) => Path::new(&format!("/proc/{pid}/root")).join(path.trim_prefix("/")),
         }
     }
 

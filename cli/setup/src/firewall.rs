@@ -90,7 +90,7 @@ fn ports_in(config: &str) -> Vec<u16> {
 
 /// Whether a rule such as `7400`, `7400-7403/tcp` or `80,7400:7403/tcp` covers a TCP port.
 fn covers(rule: &str, port: u16) -> bool {
-    rule.strip_suffix("/tcp").unwrap_or(rule).split(',').any(|range| {
+    rule.trim_suffix("/tcp").split(',').any(|range| {
         let (first, last) = range.split_once(['-', ':']).unwrap_or((range, range));
         matches!((first.parse::<u16>(), last.parse::<u16>()), (Ok(first), Ok(last)) if (first..=last).contains(&port))
     })

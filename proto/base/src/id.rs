@@ -102,40 +102,49 @@ number_id!(
 );
 number_id!(
     /// A member of the raft group, storage node or witness; from 1.
-    NodeId, u64
+    NodeId,
+    u64
 );
 number_id!(
     /// Numbers a volume's sessions: each opening commits a higher one (R1). 0: never opened.
-    Epoch, u64
+    Epoch,
+    u64
 );
 number_id!(
     /// Numbers the attaches within one session; from 1 (R1).
-    AttachNo, u64
+    AttachNo,
+    u64
 );
 number_id!(
     /// Version of a mirror's in-sync set as raft committed it (R2). 0: not committed yet.
-    SetVersion, u64
+    SetVersion,
+    u64
 );
 number_id!(
     /// Numbers the flushes of one attach; from 1. 0: before the first (R6).
-    FlushNo, u64
+    FlushNo,
+    u64
 );
 number_id!(
     /// Numbers a mirror's dirty-bitmap clears across all its sessions; 0 before the first (R6).
-    CleanNo, u64
+    CleanNo,
+    u64
 );
 number_id!(
     /// A random number drawn when a node's process starts. It distinguishes a restart from a
     /// reconnect (R1).
-    Incarnation, u64
+    Incarnation,
+    u64
 );
 number_id!(
     /// A 4 KiB block of a mirror or replica.
-    BlockIndex, u64
+    BlockIndex,
+    u64
 );
 number_id!(
     /// A 1 MiB region of a mirror or replica.
-    RegionIndex, u32
+    RegionIndex,
+    u32
 );
 
 /// The fencing token. A newer attach ends and drains every older one, and no pair is reused (R1).

@@ -154,7 +154,7 @@ impl Prober {
             let mut reporter = Reporter::new(self.own.clone(), tls);
             let mut meter = Meter::default();
             let mut watchers = BTreeMap::<(Endpoint, bool), Watcher>::new();
-            for round in 0_usize.. {
+            for round in 0..=usize::MAX {
                 // An older daemon would log each probe and each report as an error.
                 if let Some(view) = (self.view)()
                     && view.feature_level >= FeatureLevel::LINK_HEALTH
@@ -247,7 +247,7 @@ async fn watch_port(
     changed: Arc<Notify>,
 ) {
     let mut resolved = None;
-    for count in 0_u64.. {
+    for count in 0..=u64::MAX {
         let before = *faults.borrow();
         let known = before.failure.map(|failure| failure.fault);
         let began = Instant::now();

@@ -808,13 +808,8 @@ impl Config {
 
     fn all_cut(&self, s: &State, out: &mut Vec<Action>) {
         let mut drops = vec![None];
-        for slot in 0..self.replicas {
-            drops.extend(
-                s.r[slot]
-                    .after_drop()
-                    .into_iter()
-                    .map(|to| Some((slot, to))),
-            );
+        for (slot, replica) in s.r[..self.replicas].iter().enumerate() {
+            drops.extend(replica.after_drop().into_iter().map(|to| Some((slot, to))));
         }
         for drop in drops {
             let mut left = vec![[Block::default(); N]];

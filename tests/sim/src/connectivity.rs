@@ -37,8 +37,9 @@ impl World {
             .collect();
         let relays: Vec<Party> = daemons.iter().map(|(party, _)| *party).collect();
         // A remote gateway does not probe.
-        for gateway in usize::from(self.setup.remote)..self.gateways.len() {
-            if self.gateways[gateway].is_alive() {
+        let remote = usize::from(self.setup.remote);
+        for (gateway, state) in self.gateways.iter().enumerate().skip(remote) {
+            if state.is_alive() {
                 let name = Principal::Gateway(Gateway::name(gateway));
                 daemons.push((Party::Gateway(gateway), name));
             }

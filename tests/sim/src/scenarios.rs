@@ -280,16 +280,16 @@ impl World {
         // The second region in 16 seconds.
         self.limit_resync(0, Some(64 << 10));
         self.run_for(SECOND);
-        for node in 0..2 {
-            self.nodes[node].faults.slow = 5_000;
+        for node in &mut self.nodes[..2] {
+            node.faults.slow = 5_000;
         }
         self.write(0, 0, 600, 8, false);
         self.reconnect(Party::Gateway(0), Party::Node(2));
         self.until("node 2 is attached", |w| w.has_joining_replica(0));
         self.run_for(50 * MS);
         assert!(!self.client_is_idle(0), "the write is in flight");
-        for node in 0..2 {
-            self.nodes[node].faults.slow = 0;
+        for node in &mut self.nodes[..2] {
+            node.faults.slow = 0;
         }
         self.await_replies();
         self.limit_resync(0, None);

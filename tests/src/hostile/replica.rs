@@ -76,7 +76,7 @@ impl Files {
                 );
                 assert!(offset + u64::from(*len) <= end, "{io:?} past {end}");
                 let mut bytes = vec![0; *len as usize];
-                for (i, to) in (0..).zip(bytes.chunks_exact_mut(B)) {
+                for (i, to) in (0..).zip(bytes.as_chunks_mut::<B>().0.iter_mut()) {
                     if let Some(page) = self.file(*file).get(&(offset / PAGE + i)) {
                         to.copy_from_slice(page);
                     }
@@ -777,7 +777,7 @@ fn check_all(rig: &mut Rig, truth: &[Truth], forged: bool, seen: &mut Seen) {
             count: count as u32,
         });
         if let Reply::Read { data, .. } = &reply {
-            for (b, data) in (at..at + count).zip(data.chunks_exact(B)) {
+            for (b, data) in (at..at + count).zip(data.as_chunks::<B>().0) {
                 check_block(b, data, truth, forged);
             }
         } else {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cli_tools::html;
 use cli_tools::html::plot::{Axis, Line, Marker, Plot};
+use minijinja::value::Serde;
 use minijinja::{Value, context};
 
 use super::results::{EventKind, Results, ScenarioResult, milliseconds};
@@ -24,29 +25,29 @@ pub fn page(results: &Results) -> String {
         let of_kind = scenarios()
             .filter(|result| result.scenario.is_restart() == restart && !result.events.is_empty());
         let worst = of_kind.max_by(|a, b| a.longest_stall_ms.total_cmp(&b.longest_stall_ms));
-        worst.map(|result| context! { time => milliseconds(result.longest_stall_ms), scenario => result.scenario })
+        worst.map(|result| context! { time => milliseconds(result.longest_stall_ms), scenario => Serde(&result.scenario) })
     };
     let context = context! {
-        title,
+        title => &title,
         version => results.version,
         backend => results.backend,
         date => html::date(results.began_unix_ms),
         duration => render::span(Duration::from_secs_f64(results.seconds)),
         passed => results.verdict().is_ok(),
         interrupted => results.interrupted,
-        errors => results.errors,
+        errors => &results.errors,
         passed_count => scenarios().filter(|result| result.passed()).count(),
         data_wrong => scenarios().any(|result| result.data_correct == Some(false)),
         data_verified => !results.scenarios.is_empty() && scenarios().all(|result| result.data_correct == Some(true)),
         failover_stall => worst_stall(false),
         restart_stall => worst_stall(true),
         scenarios => Value::from_iter(scenarios().map(section)),
-        skipped => results.skipped,
+        skipped => Serde(&results.skipped),
         scratch_size => size::show(results.scratch_bytes),
         scratch_replicas => results.scratch_replicas,
         share_caveat => shares::CAVEAT,
         queue_depth => QUEUE_DEPTH,
-        affected_volumes => results.affected_volumes,
+        affected_volumes => &results.affected_volumes,
     };
     html::page(&title, include_str!("report.html"), context)
 }
@@ -70,9 +71,9 @@ fn section(result: &ScenarioResult) -> Value {
         }),
     ];
     context! {
-        name => result.scenario,
+        name => Serde(&result.scenario),
         description => result.scenario.description(),
-        victims => result.victims,
+        victims => &result.victims,
         method => result.method,
         figures => result.figures(),
         resync_latency => result.resync_latency(),
@@ -80,7 +81,7 @@ fn section(result: &ScenarioResult) -> Value {
         data => result.data(),
         data_correct => result.data_correct,
         passed => result.passed(),
-        error => result.error,
+        error => &result.error,
         iops => plot(result, "IOPS", Axis::Rate, iops),
         latency => plot(result, "Latency", Axis::Latency, latency),
     }

@@ -75,7 +75,7 @@ fn shutdown_time(text: &str) -> Result<u64, String> {
 }
 
 fn share(text: &str) -> Result<u64, String> {
-    match text.strip_suffix('%').unwrap_or(text).parse() {
+    match text.trim_suffix('%').parse() {
         Ok(percent) if HealingSettings::BACKGROUND_SHARES.contains(&percent) => Ok(percent),
         _ => Err("expected a percentage from 1 to 100, such as 25".to_owned()),
     }

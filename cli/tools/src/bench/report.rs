@@ -1,6 +1,7 @@
 //! The HTML report of a benchmark: a summary table, then throughput and latency over time for each
 //! shape.
 
+use minijinja::value::Serde;
 use minijinja::{Value, context};
 
 use super::figures::Point;
@@ -43,15 +44,15 @@ pub fn page(report: &Report) -> String {
     let targets = report.targets.iter().map(|target| {
         let region = size::show(target.region_bytes);
         let device = size::show(target.device_bytes);
-        context! { name => target.name, url => target.url, region, device }
+        context! { name => &target.name, url => &target.url, region, device }
     });
     let context = context! {
-        title,
+        title => &title,
         version => report.version,
         date => html::date(report.began_unix_ms),
-        machine => report.machine,
+        machine => Serde(&report.machine),
         interrupted => report.interrupted,
-        load_average_after => report.load_average_after,
+        load_average_after => &report.load_average_after,
         rounds => report.rounds,
         seconds => report.seconds,
         total => report.total.map(size::show),
@@ -76,8 +77,8 @@ fn row(measurement: &Measurement) -> Value {
         median.max_us,
     ];
     context! {
-        shape => measurement.shape.name,
-        target => measurement.target,
+        shape => &measurement.shape.name,
+        target => &measurement.target,
         iops => format!("{:.0}", median.iops),
         mb_per_s => format!("{:.1}", median.mb_per_s),
         latencies => latencies.map(|us| format!("{us:.0}")),
@@ -144,9 +145,9 @@ fn section(report: &Report, of: &[&Measurement]) -> Value {
         ("IOPS", |point| Some(point.iops))
     };
     context! {
-        name => shape.name,
+        name => &shape.name,
         description => shape.words(),
-        keys => Value::from_iter(of.iter().map(|m| context! { class => colour(m), target => m.target })),
+        keys => Value::from_iter(of.iter().map(|m| context! { class => colour(m), target => &m.target })),
         unit,
         throughput => plot(unit, Axis::Rate, &[("", rate)]),
         latency => plot("latency", Axis::Latency, &LATENCIES),

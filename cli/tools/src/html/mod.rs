@@ -4,6 +4,7 @@
 
 pub mod plot;
 
+use minijinja::syntax::SyntaxConfig;
 use minijinja::{AutoEscape, Environment, UndefinedBehavior, Value, context};
 
 /// Renders a template into markup, which another template inserts without escaping it again.
@@ -11,7 +12,8 @@ pub(crate) fn fragment(template: &str, context: Value) -> Value {
     let mut environment = Environment::new();
     environment.set_auto_escape_callback(|_| AutoEscape::Html);
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
-    environment.set_trim_blocks(true);
+    let syntax = SyntaxConfig::builder().trim_blocks(true).build();
+    environment.set_syntax(syntax.expect("the default delimiters are valid"));
     Value::from_safe_string(
         environment
             .render_str(template, context)

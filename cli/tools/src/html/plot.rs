@@ -100,7 +100,7 @@ impl Plot {
             .iter()
             .map(|(value, label)| context! { y => scale.y(*value), label });
         let bands = self.bands.iter().map(|(class, period)| {
-            context! { class, x => self.x(period.start), width => tenths(self.x(period.end) - self.x(period.start)) }
+            context! { class => *class, x => self.x(period.start), width => tenths(self.x(period.end) - self.x(period.start)) }
         });
         let markers = self.markers.iter().enumerate().map(|(at, marker)| {
             // A label moves to the left of its line when the next marker or the edge is in its way.
@@ -111,14 +111,14 @@ impl Plot {
                 .map_or(WIDTH, |next| self.x(next.at_s));
             let before = x + (marker.label.chars().count() + 1) as f64 * CHARACTER_WIDTH > limit
                 && x > limit - x;
-            context! { class => marker.class, x, label => marker.label, before }
+            context! { class => marker.class, x, label => &marker.label, before }
         });
         let lines = self
             .lines
             .iter()
-            .map(|line| context! { class => line.class, path => self.path(line, &scale) });
+            .map(|line| context! { class => &line.class, path => self.path(line, &scale) });
         let context = context! {
-            title => self.title,
+            title => &self.title,
             width => WIDTH, height => HEIGHT, left => LEFT, right => RIGHT, top => TOP, bottom => BOTTOM,
             rows => Value::from_iter(rows),
             columns => Value::from_iter(columns),

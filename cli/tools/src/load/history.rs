@@ -89,7 +89,7 @@ impl Writing {
         for (sector, out) in self
             .range
             .clone()
-            .zip(data.chunks_exact_mut(SECTOR as usize))
+            .zip(data.as_chunks_mut::<{ SECTOR as usize }>().0.iter_mut())
         {
             pattern::fill(seed, sector, self.version.0, out);
         }

@@ -76,10 +76,12 @@ pub fn fill(seed: u64, sector: u64, version: u32, out: &mut [u8]) {
     out[4..8].copy_from_slice(&version.to_le_bytes());
     out[8..16].copy_from_slice(&sector.to_le_bytes());
     for (word, bytes) in out[HEAD..]
-        .chunks_exact_mut(8)
+        .as_chunks_mut::<8>()
+        .0
+        .iter_mut()
         .zip(body(seed, sector, version))
     {
-        word.copy_from_slice(&bytes);
+        *word = bytes;
     }
 }
 
@@ -101,9 +103,11 @@ pub fn read(seed: u64, sector: u64, bytes: &[u8]) -> Content {
     let version = u32_at(4);
     let belongs = u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32;
     if !bytes[HEAD..]
-        .chunks_exact(8)
+        .as_chunks::<8>()
+        .0
+        .iter()
         .zip(body(seed, belongs, version))
-        .all(|(word, expected)| word == expected)
+        .all(|(word, expected)| *word == expected)
     {
         return Content::Torn(version);
     }

@@ -282,10 +282,7 @@ fn check_endpoint(url: &str) -> Result<String, Error> {
         _ => (authority, "443"),
     };
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    let valid_host = match host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'))
-    {
+    let valid_host = match host.strip_circumfix('[', ']') {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         // A host whose last label is a number must be an IPv4 address.
         None if host

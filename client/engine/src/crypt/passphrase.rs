@@ -125,13 +125,13 @@ impl PassphraseLine {
             .split(|byte| *byte == b'\n')
             .next()
             .unwrap_or_default();
-        let stored = stored.strip_suffix(b"\r").unwrap_or(stored);
+        let stored = stored.trim_suffix(b"\r");
         // A line that was cut stays too long for a secret.
         let is_cut = self.0.len() == MAX_LINE_BYTES && !Encoding::of(&self.0).ends_line(&self.0);
         match Encoding::of(&self.0).decode(&self.0) {
             Some(text) if !is_cut => {
-                let text = text.strip_suffix('\n').unwrap_or(&text);
-                spellings(text.strip_suffix('\r').unwrap_or(text), stored)
+                let text = text.trim_suffix('\n');
+                spellings(text.trim_suffix('\r'), stored)
             }
             _ => {
                 let latin_1 = utf_8(stored.iter().copied().map(char::from), stored.len());
@@ -144,7 +144,7 @@ impl PassphraseLine {
 /// The byte strings that may stand for `text`, which was given as the bytes `stored`. The one for a
 /// new slot is first.
 pub(super) fn spellings(text: &str, stored: &[u8]) -> Vec<SecretBytes> {
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
+    let text = text.trim_prefix(BYTE_ORDER_MARK);
     distinct([
         utf_8(text.nfc(), text.len()),
         Zeroizing::new(stored.to_vec()),
@@ -238,10 +238,7 @@ mod tests {
     fn slot_of_an_earlier_release_opens_with_its_file() {
         for file in files().into_iter().chain([b"A\xff\0\nrest".to_vec()]) {
             let line = file.split(|byte| *byte == b'\n').next().unwrap();
-            assert!(
-                opens(line.strip_suffix(b"\r").unwrap_or(line), &secret(&file)),
-                "{file:x?}"
-            );
+            assert!(opens(line.trim_suffix(b"\r"), &secret(&file)), "{file:x?}");
         }
         let typed = Secret::passphrase(COMPOSED.into()).unwrap();
         assert!(

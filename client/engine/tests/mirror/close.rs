@@ -148,8 +148,8 @@ fn close_after_total_cache_loss_replays_acknowledged_writes() {
             rig.hold(0, Kind::Flush);
             rig.step(Input::Close);
         }
-        for slot in 0..3 {
-            rig.replicas[slot].cut_power();
+        for replica in &mut rig.replicas[..3] {
+            replica.cut_power();
         }
         for slot in 0..3 {
             rig.down(slot);

@@ -140,7 +140,7 @@ fn late_member_is_trusted_only_if_it_lost_nothing() {
             let mut rig = Rig::new(3);
             rig.write(7, 7);
             rig.flush();
-            for slot in 0..3 {
+            for (slot, replica) in rig.replicas[..3].iter_mut().enumerate() {
                 let (past, block) = if slot == away {
                     (past, its.clone())
                 } else if matches!(others, Killed) {
@@ -150,10 +150,10 @@ fn late_member_is_trusted_only_if_it_lost_nothing() {
                 };
                 match past {
                     Intact | Reconciled => {}
-                    Killed => rig.replicas[slot].kill(),
-                    PowerCut => rig.replicas[slot].cut_power(),
+                    Killed => replica.kill(),
+                    PowerCut => replica.cut_power(),
                 }
-                rig.replicas[slot].put(7, block);
+                replica.put(7, block);
             }
             rig.forget_all();
             rig.lose_silently(away);
@@ -218,8 +218,8 @@ fn block_torn_by_a_write_that_failed_everywhere_becomes_readable() {
         rig.hold(slot, Kind::Hashes);
     }
     rig.write(7, 8);
-    for slot in 0..3 {
-        rig.replicas[slot].blocks.insert(7, Block::bad(slot as u8));
+    for (slot, replica) in rig.replicas[..3].iter_mut().enumerate() {
+        replica.blocks.insert(7, Block::bad(slot as u8));
     }
     rig.must_heal();
     let read = rig.read(7);
@@ -236,11 +236,11 @@ fn bad_block_is_repaired_and_its_region_cleared_in_the_same_session() {
     rig.must_heal();
     rig.hold(1, Kind::Flush);
     for (region, block) in [(0, 7), (1, 300), (2, 600)] {
-        for slot in 0..3 {
+        for (slot, replica) in rig.replicas[..3].iter_mut().enumerate() {
             // Whichever replica serves the read.
             if slot == region {
-                rig.replicas[slot].put(block, Block::bad(1));
-                rig.replicas[slot].suspect.insert(region as u32);
+                replica.put(block, Block::bad(1));
+                replica.suspect.insert(region as u32);
             }
         }
         let fix = rig.compare(region as u32, true);
@@ -349,8 +349,8 @@ fn scrub_counts_only_its_own_repairs() {
     rig.must_heal();
     rig.replicas[1].blocks.insert(1, Block::good(6));
     rig.replicas[2].blocks.insert(2, Block::bad(7));
-    for slot in 0..3 {
-        rig.replicas[slot].blocks.insert(3, Block::bad(7));
+    for replica in &mut rig.replicas[..3] {
+        replica.blocks.insert(3, Block::bad(7));
     }
     let comparison = rig.compare(0, false);
     assert_eq!(
@@ -375,10 +375,10 @@ fn verify_never_recomputes_a_checksum() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.write(300, 7);
-    for slot in 0..3 {
-        rig.replicas[slot].cut_power();
-        rig.replicas[slot].put(7, Block::good(7));
-        rig.replicas[slot].put(300, Block::bad(8));
+    for replica in &mut rig.replicas[..3] {
+        replica.cut_power();
+        replica.put(7, Block::good(7));
+        replica.put(300, Block::bad(8));
     }
     rig.forget_all();
     for slot in 0..3 {
@@ -404,16 +404,16 @@ fn replica_lost_during_a_checksum_recompute_neither_sends_nor_receives_a_copy() 
         rig.write(8, 7);
         rig.flush();
         rig.write(7, 8);
-        for slot in 0..3 {
-            rig.replicas[slot].cut_power();
+        for replica in &mut rig.replicas[..3] {
+            replica.cut_power();
         }
         // Replica 0's checksum is recomputed for one block, and replica 1 is the source of the
         // other.
-        for slot in 0..3 {
-            rig.replicas[slot].put(7, Block::bad(1));
+        for replica in &mut rig.replicas[..3] {
+            replica.put(7, Block::bad(1));
         }
-        for slot in 0..3 {
-            rig.replicas[slot].put(
+        for (slot, replica) in rig.replicas[..3].iter_mut().enumerate() {
+            replica.put(
                 8,
                 if slot == 1 {
                     Block::good(7)
@@ -1271,10 +1271,8 @@ fn bad_map_page_is_fully_repaired_without_writes_although_one_block_is_lost() {
     rig.must_heal();
     rig.down(2);
     // No replica has this block any more.
-    for slot in 0..2 {
-        rig.replicas[slot]
-            .blocks
-            .insert(301, Block::bad(66 + slot as u8));
+    for (slot, replica) in rig.replicas[..2].iter_mut().enumerate() {
+        replica.blocks.insert(301, Block::bad(66 + slot as u8));
     }
     // Each flush reports one region.
     for region in 1..3 {

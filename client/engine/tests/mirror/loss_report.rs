@@ -13,11 +13,11 @@ fn power_on_is_reported_only_after_a_total_cache_loss() {
     for (cut, killed, told) in [(3, 0, 1), (2, 1, 0), (2, 0, 0), (0, 3, 0), (0, 0, 0)] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
-        for slot in 0..cut {
-            rig.replicas[slot].cut_power();
+        for replica in &mut rig.replicas[..cut] {
+            replica.cut_power();
         }
-        for slot in cut..cut + killed {
-            rig.replicas[slot].kill();
+        for replica in &mut rig.replicas[cut..cut + killed] {
+            replica.kill();
         }
         for slot in 0..3 {
             rig.hold(slot, Kind::Attach);
@@ -70,11 +70,11 @@ fn restarts_that_lose_no_write_do_not_wait_for_the_old_lease() {
     for (cut, killed) in [(2, 0), (2, 1), (0, 3)] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
-        for slot in 0..cut {
-            rig.replicas[slot].cut_power();
+        for replica in &mut rig.replicas[..cut] {
+            replica.cut_power();
         }
-        for slot in cut..cut + killed {
-            rig.replicas[slot].kill();
+        for replica in &mut rig.replicas[cut..cut + killed] {
+            replica.kill();
         }
         let until = rig.now + 6_000;
         rig.take_over_with(|cfg| cfg.old_lease_until = until);

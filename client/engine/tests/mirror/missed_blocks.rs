@@ -225,8 +225,8 @@ fn repair_that_is_queued_behind_a_partial_run_still_happens() {
 #[test]
 fn damage_outside_the_missed_blocks_is_repaired_later_from_the_joined_replica() {
     let mut rig = one_write_missed();
-    for slot in 0..2 {
-        rig.replicas[slot].blocks.insert(NEIGHBOUR, Block::bad(66));
+    for replica in &mut rig.replicas[..2] {
+        replica.blocks.insert(NEIGHBOUR, Block::bad(66));
     }
     rig.up(AWAY);
     rig.run(100);

@@ -63,8 +63,8 @@ fn read_block_by_block(rig: &mut Rig) -> u64 {
         data: [filled(1), filled(2), filled(3)].concat().into(),
         fua: false,
     });
-    for slot in 0..3 {
-        rig.replicas[slot].blocks.insert(slot as u64, Block::bad(9));
+    for (slot, replica) in rig.replicas[..3].iter_mut().enumerate() {
+        replica.blocks.insert(slot as u64, Block::bad(9));
     }
     let read = rig.submit(MirrorOp::Read {
         block: BlockIndex(0),

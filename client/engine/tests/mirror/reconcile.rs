@@ -230,8 +230,8 @@ fn a_read_over_two_regions_waits_for_the_first_though_the_second_is_clean() {
 fn third_member_lost_during_reconciliation_is_evicted_at_once() {
     let mut rig = Rig::with_stamps(3);
     rig.write(7, 7);
-    for slot in 0..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..3] {
+        replica.cut_power();
     }
     for slot in 0..3 {
         rig.hold(slot, Kind::Hashes);
@@ -299,8 +299,8 @@ fn block_torn_by_a_refused_write_becomes_readable_after_the_mirror_has_waited() 
         rig.hold(slot, Kind::Flush);
     }
     rig.down(2);
-    for slot in 0..2 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..2] {
+        replica.cut_power();
     }
     for slot in 0..2 {
         rig.down(slot);
@@ -352,8 +352,8 @@ fn refused_write_torn_across_a_region_boundary_becomes_readable() {
     });
     assert_eq!(rig.ended.get(&write), Some(&OpOutcome::WriteFailed));
     for block in 254..258 {
-        for slot in 0..3 {
-            rig.replicas[slot].put(block, Block::bad(slot as u8 + 1));
+        for (slot, replica) in rig.replicas[..3].iter_mut().enumerate() {
+            replica.put(block, Block::bad(slot as u8 + 1));
         }
     }
     rig.must_heal();

@@ -39,8 +39,8 @@ fn stale_replica_is_never_trusted() {
                 }
                 Back::AtOnce => {
                     put_back(&mut rig, 0, &image);
-                    for slot in 1..3 {
-                        rig.replicas[slot].cut_power();
+                    for replica in &mut rig.replicas[1..3] {
+                        replica.cut_power();
                     }
                     rig.take_over();
                 }
@@ -171,8 +171,8 @@ fn after_total_cache_loss_a_replica_that_was_clean_in_the_region_is_not_a_source
     rig.write(7, 2);
     rig.flush();
     put_back(&mut rig, 0, &image);
-    for slot in 1..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[1..3] {
+        replica.cut_power();
     }
     rig.take_over();
     rig.run(5_000);
@@ -194,8 +194,8 @@ fn stale_member_that_ends_the_wait_is_not_a_repair_source() {
     assert!(rig.is_done(flush));
     rig.lose_silently(0);
     put_back(&mut rig, 0, &image);
-    for slot in 1..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[1..3] {
+        replica.cut_power();
     }
     rig.take_over();
     rig.run(10_000);
@@ -219,10 +219,10 @@ fn stale_member_that_ends_the_wait_is_not_a_source_where_checksums_lag() {
     rig.write(7, 3);
     rig.lose_silently(0);
     put_back(&mut rig, 0, &image);
-    for slot in 1..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[1..3] {
+        replica.cut_power();
         // The data reached the disk, but its checksum did not.
-        rig.replicas[slot].put(7, Block::bad(3));
+        replica.put(7, Block::bad(3));
     }
     rig.take_over();
     rig.run(10_000);
@@ -274,8 +274,8 @@ fn killed_replicas_that_the_last_owner_did_not_reach_are_not_stale() {
     }
     rig.take_over();
     rig.replicas[0].cut_power();
-    for slot in 1..3 {
-        rig.replicas[slot].kill();
+    for replica in &mut rig.replicas[1..3] {
+        replica.kill();
     }
     rig.take_over();
     for slot in 1..3 {
@@ -302,8 +302,8 @@ fn late_replica_with_an_intact_cache_is_not_stale_for_an_unstored_set() {
             rig.hold(slot, Kind::Hashes);
         }
         rig.take_over();
-        for slot in 0..2 {
-            rig.replicas[slot].cut_power();
+        for replica in &mut rig.replicas[..2] {
+            replica.cut_power();
         }
         if killed {
             rig.replicas[2].kill();
@@ -332,8 +332,8 @@ fn old_cache_loss_does_not_make_an_unreached_replica_stale() {
     rig.flush();
     rig.write(7, 2);
     // They have not restarted since.
-    for slot in 1..3 {
-        rig.replicas[slot].kept = false;
+    for replica in &mut rig.replicas[1..3] {
+        replica.kept = false;
     }
     for slot in 1..3 {
         rig.hold(slot, Kind::StoreSet);
@@ -363,8 +363,8 @@ fn late_member_is_not_stale_for_missing_sessions_that_only_waited() {
     // The write that only it has is durable when it loses power. The others' copies become corrupt.
     rig.replicas[2].disk = rig.replicas[2].blocks.clone();
     rig.replicas[2].cut_power();
-    for slot in 0..2 {
-        rig.replicas[slot].put(7, Block::bad(66));
+    for replica in &mut rig.replicas[..2] {
+        replica.put(7, Block::bad(66));
     }
     rig.up(2);
     let read = rig.read(7);
@@ -514,8 +514,8 @@ fn one_clean_behind() -> Rig {
 fn killed_replica_that_missed_only_the_last_clear_is_not_stale() {
     let mut rig = one_clean_behind();
     rig.write(7, 2);
-    for slot in 0..2 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..2] {
+        replica.cut_power();
     }
     rig.replicas[2].kill();
     rig.take_over();

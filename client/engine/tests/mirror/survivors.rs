@@ -337,13 +337,13 @@ fn unreadable_block_is_not_repaired_from_a_late_member_that_lost_it() {
     rig.write(7, 2);
     rig.lose_silently(2);
     rig.replicas[2].cut_power();
-    for slot in 0..2 {
-        rig.replicas[slot].kill();
+    for replica in &mut rig.replicas[..2] {
+        replica.kill();
     }
     rig.take_over();
     rig.run(10_000);
-    for slot in 0..2 {
-        rig.replicas[slot].blocks.insert(
+    for replica in &mut rig.replicas[..2] {
+        replica.blocks.insert(
             7,
             Block {
                 marked_bad: true,
@@ -398,8 +398,8 @@ fn replicas_that_boot_late_after_a_power_cut_repair_corruption_on_the_first() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.flush();
-    for slot in 0..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..3] {
+        replica.cut_power();
     }
     rig.replicas[0].put(7, Block::bad(66));
     for slot in 1..3 {

@@ -116,8 +116,8 @@ fn opening_waits_for_a_hung_disk_only_for_the_request_timeout_unless_all_others_
         if restarted {
             rig.lose_silently(0);
             rig.lose_silently(1);
-            for slot in 0..2 {
-                rig.replicas[slot].cut_power();
+            for replica in &mut rig.replicas[..2] {
+                replica.cut_power();
             }
             for slot in 0..2 {
                 rig.find(slot);
@@ -245,8 +245,8 @@ fn unrestarted_replica_with_a_bad_map_page_is_not_retained_alone() {
     assert!(rig.is_done(flush));
     rig.replicas[0].put(7, Block::bad(66));
     rig.replicas[0].suspect.insert(0);
-    for slot in 1..3 {
-        rig.replicas[slot].kill();
+    for replica in &mut rig.replicas[1..3] {
+        replica.kill();
     }
     rig.take_over();
     let read = rig.read(7);
@@ -287,15 +287,15 @@ fn replica_that_stored_the_set_before_reconciliation_is_not_retained_alone() {
     rig.write(7, 7);
     let flush = rig.flush();
     assert!(rig.is_done(flush));
-    for slot in 0..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..3] {
+        replica.cut_power();
     }
     for slot in 0..3 {
         rig.hold(slot, Kind::Hashes);
     }
     rig.take_over();
-    for slot in 1..3 {
-        rig.replicas[slot].kill();
+    for replica in &mut rig.replicas[1..3] {
+        replica.kill();
     }
     rig.replicas[0].put(7, Block::bad(66));
     rig.take_over();
@@ -441,8 +441,8 @@ fn value_read_before_the_set_was_stored_is_not_rolled_back() {
     rig.run(10_000);
     let first = rig.read(7);
     let first = rig.got(first);
-    for slot in 1..3 {
-        rig.replicas[slot].kill();
+    for replica in &mut rig.replicas[1..3] {
+        replica.kill();
     }
     rig.take_over();
     // This session dies while it opens.

@@ -20,8 +20,8 @@ fn unverifiable(mut rig: Rig, flushed: u8) -> Rig {
     rig.write(7, flushed);
     rig.write(300, 3);
     rig.flush();
-    for slot in 0..2 {
-        rig.replicas[slot].put(7, Block::torn(66, flushed));
+    for replica in &mut rig.replicas[..2] {
+        replica.put(7, Block::torn(66, flushed));
     }
     blackout(&mut rig, &[0, 1]);
     // A region whose comparison has failed is not retried for 2 s.

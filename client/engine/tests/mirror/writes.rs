@@ -34,8 +34,8 @@ fn a_discard_may_be_as_long_as_the_mirror() {
         let read = rig.read(1_000);
         assert_eq!(rig.got(read), Some(0));
         // Unallocated regions are reconciled too.
-        for slot in 0..3 {
-            rig.replicas[slot].cut_power();
+        for replica in &mut rig.replicas[..3] {
+            replica.cut_power();
         }
         rig.take_over();
         rig.must_heal();
@@ -254,8 +254,8 @@ fn aborted_requests_leave_nothing_behind() {
 fn flushes_failed_by_a_power_on_free_their_slots() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
-    for slot in 0..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..3] {
+        replica.cut_power();
     }
     for slot in 0..3 {
         rig.hold(slot, Kind::Attach);
@@ -527,8 +527,8 @@ fn refused_write_is_reconciled_even_after_every_replica_was_lost() {
     refuse_everywhere(&mut rig, Code::NoSpace);
     rig.write(7, 8);
     // The partial write matches no checksum on any replica.
-    for slot in 0..3 {
-        rig.replicas[slot].put(7, Block::bad(8 + slot as u8));
+    for (slot, replica) in rig.replicas[..3].iter_mut().enumerate() {
+        replica.put(7, Block::bad(8 + slot as u8));
     }
     for slot in 0..3 {
         rig.down(slot);
@@ -667,8 +667,8 @@ fn joining_replica_listed_before_a_refused_write_is_equalised_there() {
     assert_eq!(rig.ended.get(&write), Some(&OpOutcome::NoSpace));
     rig.heal(2, Kind::Write);
     rig.run(1_000);
-    for slot in 0..2 {
-        rig.replicas[slot].dirty.clear();
+    for replica in &mut rig.replicas[..2] {
+        replica.dirty.clear();
     }
     rig.heal(0, Kind::ListRegions);
     rig.must_heal();
@@ -1184,8 +1184,8 @@ fn flush_that_ended_during_a_replay_does_not_cover_it() {
 fn complete_replay_buffer_avoids_waiting_for_replicas_after_a_power_cut() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
-    for slot in 0..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..3] {
+        replica.cut_power();
     }
     for slot in 0..3 {
         rig.down(slot);
@@ -1360,8 +1360,8 @@ fn corruption_on_the_first_replica_back_after_a_power_cut_is_not_accepted() {
     rig.write(8, 8);
     let flush = rig.flush();
     assert!(rig.is_done(flush));
-    for slot in 0..3 {
-        rig.replicas[slot].cut_power();
+    for replica in &mut rig.replicas[..3] {
+        replica.cut_power();
     }
     rig.replicas[0].put(7, Block::bad(66));
     for slot in 0..3 {

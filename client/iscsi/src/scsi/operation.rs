@@ -616,7 +616,7 @@ fn unmap_list(list: &[u8], blocks: u64, block: u64) -> Result<VecDeque<Extent>, 
     let descriptors = &list[8..(8 + len).min(list.len())];
     let mut extents = VecDeque::<Extent>::new();
     let mut total = 0_u64;
-    for (i, d) in descriptors.chunks_exact(16).enumerate() {
+    for (i, d) in descriptors.as_chunks::<16>().0.iter().enumerate() {
         if i as u32 >= MAX_UNMAP_DESCRIPTORS {
             return Err(Sense::in_list(2));
         }

@@ -188,7 +188,9 @@ pub(super) async fn discovery_log(admin: &Handle) -> Result<Vec<Found>, Error> {
             let records = read(offset, DISCOVERY_PIECE.min(end - offset)).await?.data;
             // Transport type 3 is TCP, and subsystem type 2 is an NVM subsystem.
             for record in records
-                .chunks_exact(RECORD_LEN)
+                .as_chunks::<RECORD_LEN>()
+                .0
+                .iter()
                 .filter(|record| record[0] == 3 && record[2] == 2)
             {
                 found.push(Found {

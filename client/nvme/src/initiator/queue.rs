@@ -180,8 +180,13 @@ impl Queue {
         entry[32..36].copy_from_slice(&(len as u32).to_le_bytes());
         // A Data Block descriptor with an offset, or a Transport Data Block descriptor.
         entry[39] = if inline > 0 { 0x01 } else { 0x5a };
-        for (place, dword) in entry[40..].chunks_exact_mut(4).zip(command.dwords) {
-            place.copy_from_slice(&dword.to_le_bytes());
+        for (place, dword) in entry[40..]
+            .as_chunks_mut::<4>()
+            .0
+            .iter_mut()
+            .zip(command.dwords)
+        {
+            *place = dword.to_le_bytes();
         }
         self.push(header, COMMAND_LEN, index, 0, inline);
     }

@@ -30,7 +30,8 @@ pub(super) struct CheckedFile {
 /// header.
 fn pages(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, u32)> {
     let offsets = (offset..).step_by(PAGE_BYTES);
-    let checksums = bytes.chunks_exact(PAGE_BYTES).map(crc32fast::hash);
+    let (pages, _) = bytes.as_chunks::<PAGE_BYTES>();
+    let checksums = pages.iter().map(|page| crc32fast::hash(page));
     offsets.zip(checksums).filter(|(offset, _)| *offset > 0)
 }
 

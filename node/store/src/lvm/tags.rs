@@ -97,10 +97,7 @@ pub fn area_name(replica: ReplicaId) -> String {
 #[doc(hidden)]
 pub fn parse_area_name(name: &str) -> Option<ReplicaId> {
     Some(ReplicaId(
-        name.strip_prefix("md99-")?
-            .strip_suffix("-area")?
-            .parse()
-            .ok()?,
+        name.strip_circumfix("md99-", "-area")?.parse().ok()?,
     ))
 }
 

@@ -585,7 +585,7 @@ impl FilePair {
                 let add = |known: u64| Some(known.saturating_add(len as u64));
                 let _ = self
                     .unsynced_data
-                    .fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+                    .try_update(Ordering::AcqRel, Ordering::Acquire, add);
             }
             FileKind::Meta if offset < self.layout.map(0) => {
                 _ = self.meta_writes.ended.fetch_add(1, Ordering::AcqRel)

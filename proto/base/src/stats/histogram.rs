@@ -26,7 +26,7 @@ impl Buckets {
     /// Counts one value.
     #[inline]
     pub fn record(&mut self, value: u64) {
-        let bucket = (u64::BITS - value.saturating_sub(1).leading_zeros()) as usize;
+        let bucket = value.saturating_sub(1).bit_width() as usize;
         let count = &mut self.counts[bucket.min(BUCKETS - 1)];
         *count = count.wrapping_add(1);
         self.sum = self.sum.wrapping_add(value);

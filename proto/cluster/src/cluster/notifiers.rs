@@ -97,10 +97,7 @@ impl WebhookUrl {
             Some(_) => return Err("has a port that is not a number from 1 to 65535"),
             None => address,
         };
-        let is_valid = match host
-            .strip_prefix('[')
-            .and_then(|host| host.strip_suffix(']'))
-        {
+        let is_valid = match host.strip_circumfix('[', ']') {
             Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
             None => {
                 !host.is_empty()

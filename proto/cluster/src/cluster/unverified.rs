@@ -114,8 +114,9 @@ impl VolumeInfo {
     #[doc(hidden)]
     pub fn unverified(&self) -> Option<UnverifiedBytes> {
         let label = self.labels().get(UNVERIFIED_LABEL)?;
+        let whole = 0..=self.size.saturating_sub(1);
         Some(label.parse().unwrap_or_else(|_| UnverifiedBytes {
-            ranges: vec![0..=self.size.saturating_sub(1)],
+            ranges: vec![whole],
         }))
     }
 }

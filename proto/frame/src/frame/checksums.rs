@@ -74,7 +74,8 @@ pub fn block_sum(block: &[u8]) -> u32 {
 pub fn block_sums(data: &[u8]) -> Vec<u32> {
     look_up(data).unwrap_or_else(|| {
         let mut checksums = empty_checksums(data.len() / BLOCK);
-        checksums.extend(data.chunks_exact(BLOCK).map(block_sum));
+        let (blocks, _) = data.as_chunks::<BLOCK>();
+        checksums.extend(blocks.iter().map(|block| block_sum(block)));
         checksums
     })
 }
@@ -87,7 +88,9 @@ pub fn first_mismatch(data: &[u8], checksums: &[u32]) -> Option<usize> {
             .zip(checksums)
             .position(|(computed, checksum)| computed != checksum),
         None => data
-            .chunks_exact(BLOCK)
+            .as_chunks::<BLOCK>()
+            .0
+            .iter()
             .zip(checksums)
             .position(|(block, checksum)| block_sum(block) != *checksum),
     }

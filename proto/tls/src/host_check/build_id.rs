@@ -35,7 +35,9 @@ fn read(program: &File) -> Option<String> {
     let header = bytes(0, 64).filter(|header| header.starts_with(MAGIC))?;
     let count = number(&header[56..58]);
     bytes(number(&header[32..40]), count * PROGRAM_HEADER_BYTES)?
-        .chunks_exact(PROGRAM_HEADER_BYTES as usize)
+        .as_chunks::<{ PROGRAM_HEADER_BYTES as usize }>()
+        .0
+        .iter()
         .filter(|segment| number(&segment[..4]) == PT_NOTE)
         .find_map(|segment| {
             let length = number(&segment[32..40]).min(MAX_NOTES_BYTES);

@@ -313,8 +313,8 @@ impl World {
         if let Some(image) = self.model.images().named(&second) {
             self.probe_all(self.replicas_of(2)[0], image, None, false);
         }
-        for node in 0..2 {
-            self.nodes[node].faults.slow_catalogue = 2 * SECOND;
+        for node in &mut self.nodes[..2] {
+            node.faults.slow_catalogue = 2 * SECOND;
         }
         self.delete_snapshot(&second);
         self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);

@@ -826,8 +826,8 @@ fn reads_that_overload_every_disk_evict_no_replica() {
         w.run_for(60 * SECOND);
         let lost = w.counters.lost;
         // Most reads now take up to 2 s, and a few up to 21 s.
-        for node in 0..3 {
-            w.nodes[node].faults.slow = 7_000;
+        for node in &mut w.nodes[..3] {
+            node.faults.slow = 7_000;
         }
         let mut asked = [w.now(); 12];
         let mut longest = 0;
@@ -843,8 +843,8 @@ fn reads_that_overload_every_disk_evict_no_replica() {
         }
         assert!(longest > 9 * SECOND, "the longest read took {longest} us");
         assert_eq!(w.counters.lost, lost);
-        for node in 0..3 {
-            w.nodes[node].faults.slow = 0;
+        for node in &mut w.nodes[..3] {
+            node.faults.slow = 0;
         }
     });
 }

@@ -5,7 +5,7 @@ use proto_cluster::cluster::*;
 
 fn seconds(text: &str) -> Result<u32, String> {
     let (least, most) = INITIATOR_TIMEOUTS_SECS.into_inner();
-    let secs = text.strip_suffix('s').unwrap_or(text).parse().ok();
+    let secs = text.trim_suffix('s').parse().ok();
     secs.filter(|secs| INITIATOR_TIMEOUTS_SECS.contains(secs))
         .ok_or(format!("expected {least} to {most} seconds"))
 }

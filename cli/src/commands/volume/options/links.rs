@@ -15,7 +15,7 @@ enum Choice {
 
 fn milliseconds(text: &str) -> Result<u32, String> {
     let (least, most) = NODE_TIMEOUTS_MS.into_inner();
-    let ms = text.strip_suffix("ms").unwrap_or(text).parse().ok();
+    let ms = text.trim_suffix("ms").parse().ok();
     ms.filter(|ms| NODE_TIMEOUTS_MS.contains(ms))
         .ok_or(format!("expected {least} to {most} milliseconds"))
 }

@@ -36,7 +36,7 @@ pub struct IostatArgs {
 }
 
 fn parse_interval(text: &str) -> Result<Duration, &'static str> {
-    match text.strip_suffix('s').unwrap_or(text).parse() {
+    match text.trim_suffix('s').parse() {
         Ok(seconds @ 1..=3600) => Ok(Duration::from_secs(seconds)),
         _ => Err("give whole seconds from 1 to 3600, such as 5 or 5s"),
     }

@@ -422,7 +422,9 @@ impl Copier {
 }
 
 fn checksums_match(data: &[u8], checksums: &[u32]) -> bool {
-    data.chunks_exact(BLOCK_SIZE as usize)
+    data.as_chunks::<{ BLOCK_SIZE as usize }>()
+        .0
+        .iter()
         .zip(checksums)
         .all(|(block, checksum)| block_sum(block) == *checksum)
 }

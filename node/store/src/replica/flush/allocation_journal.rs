@@ -272,7 +272,7 @@ impl Config {
 /// The valid pages of this page-cache generation, including those that are no longer live.
 fn decode(config: &Config, bytes: &[u8]) -> Vec<JournalPage> {
     (0..JOURNAL_SLOTS)
-        .zip(bytes.chunks_exact(PAGE as usize))
+        .zip(bytes.as_chunks::<{ PAGE as usize }>().0)
         .filter_map(|(slot, page)| {
             layout::decode_journal(page, slot, config.ids.replica, config.era)
         })

@@ -231,7 +231,9 @@ fn bit(words: &[u64], i: usize) -> bool {
 pub fn encode_map(out: &mut BytesMut, index: u64, replica: ReplicaId, map: &MapPage) {
     let page = append_page(out, PageKind::Map, index, replica);
     for (r, checksums) in page[SECTOR..]
-        .chunks_exact_mut(MAP_CHECKSUMS_BYTES)
+        .as_chunks_mut::<MAP_CHECKSUMS_BYTES>()
+        .0
+        .iter_mut()
         .take(MAP_REGIONS as usize)
         .enumerate()
     {

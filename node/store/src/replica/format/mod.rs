@@ -170,7 +170,7 @@ impl PageCodec {
             return layout3::decode_bitmap(page, kind, index, self.replica).map(Iterator::collect);
         };
         let mut words = Vec::with_capacity(BITMAP_WORDS);
-        for (sector, bytes) in page.chunks_exact(SECTOR).enumerate() {
+        for (sector, bytes) in page.as_chunks::<SECTOR>().0.iter().enumerate() {
             let (header, bits) = bytes.split_at(SECTOR_HEADER);
             let checksum = sector_checksum(id, kind, index, sector, bits);
             if header[..4] != SECTOR_MAGIC || header[4..] != checksum.to_le_bytes() {
@@ -296,6 +296,6 @@ fn sector_checksum(id: Uuid, kind: PageKind, index: u64, sector: usize, bits: &[
 
 /// The positions of the set bits, in ascending order.
 fn ones(word: u64) -> impl Iterator<Item = usize> {
-    let end = u64::BITS - word.leading_zeros();
+    let end = word.bit_width();
     (0..end as usize).filter(move |bit| word >> bit & 1 == 1)
 }

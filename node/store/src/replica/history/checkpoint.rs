@@ -50,11 +50,16 @@ impl Checkpoint {
         let mut freed = space.take_freed();
         let mut ios = 0;
         let store = |pages: Vec<u8>| {
-            let pointer = |page: &[u8]| Pointer {
+            let pointer = |page: &[u8; _]| Pointer {
                 slots: [0; 2],
                 checksum: crc32fast::hash(page),
             };
-            let mut pointers: Vec<_> = pages.chunks_exact(PAGE as usize).map(pointer).collect();
+            let mut pointers: Vec<_> = pages
+                .as_chunks::<{ PAGE as usize }>()
+                .0
+                .iter()
+                .map(pointer)
+                .collect();
             let pages = Bytes::from(pages);
             for copy in 0..2 {
                 let runs = space.allocate(pointers.len() as u32);

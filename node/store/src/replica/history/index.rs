@@ -433,16 +433,16 @@ impl Index {
             changed.insert(number / FANOUT);
             self.free_numbers.push(number);
         }
-        for level in 0..=DEPTH {
+        for (level, directory) in self.directory.iter_mut().enumerate() {
             for (at, pointer) in written.drain(..).zip(store(std::mem::take(&mut bytes))) {
-                replace(&mut self.directory[level], at, pointer);
+                replace(directory, at, pointer);
                 changed.insert(at / FANOUT);
             }
             if level == DEPTH {
                 break;
             }
             for page in std::mem::take(&mut changed) {
-                let pointers = &self.directory[level][page * FANOUT..];
+                let pointers = &directory[page * FANOUT..];
                 area::encode_directory(&mut bytes, &pointers[..pointers.len().min(FANOUT)]);
                 written.push(page);
             }

@@ -205,7 +205,7 @@ impl HashOp {
                 let absent = self.absent();
                 let below = self.hashes[piece.at as usize..]
                     .iter_mut()
-                    .zip(bytes.chunks_exact(BLOCK_SIZE as usize));
+                    .zip(bytes.as_chunks::<{ BLOCK_SIZE as usize }>().0);
                 for (hash, _) in below.filter(|(_, bytes)| bytes.iter().all(|byte| *byte == 0)) {
                     *hash = absent;
                 }
@@ -216,7 +216,8 @@ impl HashOp {
                     piece.count * BLOCK_SIZE,
                     "the disk returned the wrong length"
                 );
-                for (i, bytes) in (piece.at as usize..).zip(bytes.chunks_exact(BLOCK_SIZE as usize))
+                for (i, bytes) in
+                    (piece.at as usize..).zip(bytes.as_chunks::<{ BLOCK_SIZE as usize }>().0)
                 {
                     let verified = !map.unverified(i);
                     let from_map = (mutant::is(Mutant::CompareSums) && verified)

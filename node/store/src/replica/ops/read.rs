@@ -144,7 +144,12 @@ impl ReadOp {
         let is_left_to_gateway =
             op.kind == Kind::Read && Stamp::leaves_verification_to_sender(op.from.tag, self.count);
         let verifies = !is_left_to_gateway && !mutant::is(Mutant::SumsUnchecked);
-        for (i, bytes) in bytes.chunks_exact_mut(BLOCK_SIZE as usize).enumerate() {
+        for (i, bytes) in bytes
+            .as_chunks_mut::<{ BLOCK_SIZE as usize }>()
+            .0
+            .iter_mut()
+            .enumerate()
+        {
             if !map.allocated(i) {
                 bytes.fill(0);
                 map.checksums[i] = zero_block_sum();

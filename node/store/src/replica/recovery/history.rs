@@ -213,7 +213,11 @@ async fn read_journal(
     }
     let mut pages = BTreeMap::new();
     for outcome in outcomes {
-        for bytes in outcome.map_err(area_error)?.chunks_exact(PAGE as usize) {
+        for bytes in outcome
+            .map_err(area_error)?
+            .as_chunks::<{ PAGE as usize }>()
+            .0
+        {
             if let Some(page) = JournalPage::decode(bytes, root.id)
                 && page.number >= root.tail
             {

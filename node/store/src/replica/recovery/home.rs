@@ -172,7 +172,7 @@ impl Loader<'_> {
                 continue;
             }
             let bytes = outcome.unwrap_or_else(|_| vec![0; PAGE_BYTES]);
-            for (page, bytes) in pages.zip(bytes.chunks_exact(PAGE_BYTES)) {
+            for (page, bytes) in pages.zip(bytes.as_chunks::<PAGE_BYTES>().0) {
                 let (kind, index) = bitmap_page(&layout, page);
                 if !self.dirty.load(&self.codec, bytes, kind, index) {
                     damaged.push((kind, index));
@@ -193,7 +193,7 @@ impl Loader<'_> {
             let io = read(FileKind::Meta, self.layout.map(first), count);
             let outcome = self.storage.one(io).await;
             let bytes = outcome.unwrap_or_else(|_| vec![0; (count * PAGE) as usize]);
-            for (page, bytes) in (first..).zip(bytes.chunks_exact(PAGE_BYTES)) {
+            for (page, bytes) in (first..).zip(bytes.as_chunks::<PAGE_BYTES>().0) {
                 let (_, is_damaged) = self.codec.decode_map(bytes, page);
                 let regions = (page * MAP_REGIONS..self.layout.regions).zip(is_damaged);
                 let damaged = regions.filter(|(_, is_damaged)| *is_damaged);
@@ -243,7 +243,7 @@ impl Loader<'_> {
         for Run { first, count } in pieces(0..LOG_PAGES) {
             let whole = read(FileKind::Log, first * PAGE, count);
             if let Ok(bytes) = self.storage.one(whole).await.map(Bytes::from) {
-                let chunks = bytes.chunks_exact(PAGE_BYTES);
+                let chunks = bytes.as_chunks::<PAGE_BYTES>().0.iter();
                 pages.extend(chunks.map(|page| bytes.slice_ref(page)));
                 continue;
             }

@@ -286,7 +286,7 @@ impl World {
                 Pending::Other => {}
                 Pending::Read(possible) => {
                     if let Reply::Read { data, block, .. } = reply {
-                        for (b, bytes) in (block.0..).zip(data.chunks_exact(B)) {
+                        for (b, bytes) in (block.0..).zip(data.as_chunks::<B>().0) {
                             let found = content_of(b, bytes, &possible[&b]);
                             assert!(
                                 found.is_some(),

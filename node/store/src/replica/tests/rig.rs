@@ -592,7 +592,7 @@ impl Rig {
         let Some(first) = offset.checked_sub(layout.map(0)).map(|at| at / B as u64) else {
             return;
         };
-        for (page, new) in (first..).zip(bytes.chunks_exact(B)) {
+        for (page, new) in (first..).zip(bytes.as_chunks::<B>().0) {
             let (new, bad) = self.codec().decode_map(new, page);
             let at = layout.map(page) as usize;
             // What a torn page already allocated is no new allocation.

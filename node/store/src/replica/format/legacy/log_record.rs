@@ -105,8 +105,8 @@ impl LogReader {
                 Some((page + entries.len() as u64, Part::Header))
             }
             Part::Rest => {
-                let mut pages = (page..).zip(bytes.chunks_exact(PAGE_BYTES));
-                let found = pages.find(|(page, bytes)| self.decode_header(*page, bytes).is_some());
+                let mut pages = (page..).zip(bytes.as_chunks::<PAGE_BYTES>().0);
+                let found = pages.find(|&(page, bytes)| self.decode_header(page, bytes).is_some());
                 self.contents.has_lost_writes |= found.is_some();
                 found.map(|(page, _)| (page, Part::Header))
             }
@@ -189,7 +189,7 @@ impl LogReader {
     }
 
     fn take_data(&mut self, entries: &[(u64, u32)], bytes: &Bytes) {
-        let logged = |(&(block, checksum), data): (&(u64, u32), &[u8])| {
+        let logged = |(&(block, checksum), data): (&(u64, u32), &[u8; _])| {
             (
                 block,
                 LoggedBlock {
@@ -200,7 +200,7 @@ impl LogReader {
         };
         self.doubtful = entries
             .iter()
-            .zip(bytes.chunks_exact(PAGE_BYTES))
+            .zip(bytes.as_chunks::<PAGE_BYTES>().0)
             .map(logged)
             .collect();
         let is_intact = self
