@@ -137,6 +137,7 @@ mutants! {
     AllocatedAhead: "R10", "replica/flush", "an allocation is written before its data is durable";
     DistrustedTaken: "R10", "replica/ops/hash", "a block marked bad may become a repair source";
     TornMapIsAllBad: "R10", "replica/format/layout", "a partly damaged map page counts as wholly damaged";
+    DamagedChecksumsDropped: "R10", "replica/format", "one damaged checksum costs a region all of them, so damaged data gets a new one (W1)";
     BadMapReadsAsZeroes: "R10", "replica/map", "blocks under a damaged map page read as zeroes";
     OldContentsTrusted: "R10", "replica/format", "blocks under a lost layout 4 map page may get new checksums";
     PunchBeforeMap: "R10", "replica/ops/release", "layout 4 discards a block that the map on the disk still allocates";
@@ -175,6 +176,9 @@ mutants! {
     UnloggedWriteUnstamped: "R7", "replica/ops", "a large write or a discard leaves no stamp (W13)";
     VersionUnstamped: "R7", "replica/history/area_journal", "the snapshot area's journal has no stamps (W13)";
     StampedBehindGap: "R7", "replica/format/segment", "the records behind a gap in the log raise the stamps (W13)";
+    ReplayedOverNewer: "R7", "replica/recovery/home", "an older record is replayed over a block whose last record is damaged (W13)";
+    UndoneWriteKeepsStamp: "R7", "replica/ops/write", "a write keeps its stamp although a replay has undone it (W13)";
+    IntentOutlivesRecord: "R10", "replica/format/segment", "an earlier intent makes the block of a damaged record count as torn (W5)";
     HeaderNotRestored: "R10", "replica/format/segment", "a damaged header is not restored from the next record (W6)";
     JournalPageNotRestored: "R10", "replica/recovery/history", "a damaged page of the area's journal is not restored from the next (S12)";
     LastPageNotRepeated: "R10", "replica/history/area_journal", "a flush ends with a page of the area's journal that no other repeats (S12)";

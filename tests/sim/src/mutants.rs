@@ -306,6 +306,22 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::StampedBehindGap => plan(OLDER).in_layout_7(|w| {
             w.harm_a_flushed_change(Change::SmallOverwrite, Harm::LoggedData, Boot::TwoSurvivors);
         }),
+        Mutant::ReplayedOverNewer => plan(OLDER).in_layout_7(|w| {
+            w.harm_a_flushed_change(Change::BuriedRewrite, Harm::LoggedData, Boot::TwoSurvivors);
+        }),
+        Mutant::UndoneWriteKeepsStamp => plan(OLDER).in_layout_7(|w| {
+            w.harm_a_flushed_change(
+                Change::StoredRewrite,
+                Harm::LoggedHeader,
+                Boot::TwoSurvivors,
+            );
+        }),
+        Mutant::IntentOutlivesRecord => {
+            plan(OLDER).in_layout_7(World::damage_a_record_after_an_intent)
+        }
+        Mutant::DamagedChecksumsDropped => {
+            plan(&[InventedData]).in_layout_7(World::damage_a_checksum_and_its_neighbour)
+        }
         Mutant::HeaderNotRestored => plan(&[Waits]).in_layout_7(|w| w.damage_an_old_header(Flip)),
         Mutant::DamagedBlockReplayed => {
             plan(&[Medium]).in_layout_7(|w| w.damage_old_logged_data(Flip))

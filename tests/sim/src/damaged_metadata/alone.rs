@@ -12,6 +12,8 @@ use crate::world::{MS, SECOND, World};
 
 /// The first page of the checksum journal in the log (W10).
 const JOURNAL_PAGE: u64 = 33;
+/// The offset of the blocks' checksums in a map page.
+const MAP_CHECKSUMS: usize = 512;
 
 impl World {
     /// Kills the other nodes, and returns the replica that is left.
@@ -192,6 +194,34 @@ impl World {
         self.boot_all_and_read();
     }
 
+    /// W1: a bit flips in one block's checksum, and another in the data of its neighbour. The region is
+    /// dirty, so the only member compares it alone. The other replicas return with both blocks.
+    pub fn damage_a_checksum_and_its_neighbour(&mut self) {
+        self.open_with_data();
+        let replica = self.leave_node_0_alone();
+        self.write_and_wait(FAR, 1, true);
+        self.kill_gateway(0);
+        self.stop_node(0, Stop::Reboot);
+
+        let r = &mut self.replicas[replica];
+        let page = r.layout.map(0) / PAGE;
+        let stored = r.disk.meta.durable(page).as_deref();
+        let mut bytes = stored.expect("the map page is written").to_vec();
+        bytes[MAP_CHECKSUMS + 4 * (WRITTEN + 1) as usize] ^= 1;
+        r.disk.meta.replace_durable(page, Some(bytes.into()));
+        assert!(r.disk.data.flip(WRITTEN, PAGE as usize, &mut self.env.rng));
+        self.replicas
+            .on_unread_metadata(&mut self.model, replica, page..page + 1);
+        let replicas = &mut self.replicas;
+        self.model
+            .on_corrupted(&self.env, replicas, &self.gateways, replica, WRITTEN);
+
+        self.boot(&[0]);
+        self.await_service();
+        self.read_without_errors(FAR, WRITTEN - FAR);
+        self.read_after_the_others_return();
+    }
+
     /// R10: a map page is damaged, and a host writes one block under it before the other replicas
     /// return. They restore all the other blocks.
     pub fn write_under_a_damaged_map_page(&mut self, damage: PageDamage) {
@@ -210,12 +240,6 @@ impl World {
         self.boot(&[0]);
         self.await_service();
         self.write_and_wait(WRITTEN, 1, true);
-        self.start_node(1);
-        self.start_node(2);
-        // A block that stays bad keeps its region dirty, and the reads then show it.
-        self.run_until(60 * SECOND, World::is_clean);
-        self.read_without_errors(0, 128);
-        self.read_without_errors(FAR, 140);
-        self.await_full_redundancy();
+        self.read_after_the_others_return();
     }
 }

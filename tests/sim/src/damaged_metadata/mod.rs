@@ -15,6 +15,7 @@ use crate::disk::{FilePage, PageDamage};
 use crate::faults::Fault;
 use crate::node::Replica;
 use crate::outages::Stop;
+use crate::scattered::FAR;
 use crate::setup::Setup;
 use crate::world::{SECOND, World};
 
@@ -170,6 +171,17 @@ impl World {
                 format!("R10: {count} blocks from {block} have good copies, and fail to read");
             self.env.fail(Checker::Medium, what);
         }
+    }
+
+    /// Nodes 1 and 2 join, and supply the blocks that are bad on node 0.
+    fn read_after_the_others_return(&mut self) {
+        self.start_node(1);
+        self.start_node(2);
+        // A block that stays bad keeps its region dirty, and the reads then show it.
+        self.run_until(60 * SECOND, World::is_clean);
+        self.read_without_errors(0, 128);
+        self.read_without_errors(FAR, 140);
+        self.await_full_redundancy();
     }
 
     fn flush_and_wait(&mut self) {

@@ -23,6 +23,11 @@ pub enum Change {
     SmallOverwrite,
     /// The same in a clean region, so that a replica which loses it has nothing dirty.
     LoneOverwrite,
+    /// A small overwrite of a block that has an older record. The flush stores it in place and in the
+    /// block map too.
+    StoredRewrite,
+    /// The same, but so many writes share the flush that its stamp is no longer exact.
+    BuriedRewrite,
     /// It has only an intent there.
     LargeOverwrite,
     /// These two have no record.
@@ -39,8 +44,9 @@ pub enum Harm {
     /// Damages the page with this position among those of the log and the metadata that the request
     /// has made durable.
     Page(usize, PageDamage),
-    /// Flips a bit in the data of the last record.
+    /// Flips a bit in the data of the request's record, or in its header.
     LoggedData,
+    LoggedHeader,
 }
 
 /// The order of the boots. The other nodes follow 20 s later.
@@ -66,6 +72,11 @@ impl World {
         }
         match change {
             Change::SmallOverwrite | Change::Version => self.write_and_wait(WRITTEN, 1, true),
+            Change::StoredRewrite | Change::BuriedRewrite => {
+                self.write_and_wait(WRITTEN, 1, true);
+                // This write bypasses the log, so the next flush writes the map page.
+                self.write_and_wait(UNWRITTEN, 32, false);
+            }
             Change::LoneOverwrite => {}
             // These would wait until the log has no record of their blocks (W4).
             _ => self.write_and_wait(FAR, 1, true),
@@ -74,8 +85,14 @@ impl World {
         let replica = self.replicas_of(0)[0];
         self.replicas[replica].disk.forget_flushes();
         match change {
-            Change::SmallOverwrite | Change::LoneOverwrite | Change::Version => {
-                self.write_and_wait(WRITTEN, 1, false)
+            Change::SmallOverwrite
+            | Change::LoneOverwrite
+            | Change::StoredRewrite
+            | Change::Version => self.write_and_wait(WRITTEN, 1, false),
+            Change::BuriedRewrite => {
+                for block in WRITTEN..WRITTEN + 6 {
+                    self.write_and_wait(block, 1, false);
+                }
             }
             Change::LargeOverwrite => self.write_and_wait(WRITTEN, 32, false),
             Change::LargeFirstWrite => self.write_and_wait(UNWRITTEN, 32, false),
@@ -102,9 +119,33 @@ impl World {
             Harm::LoggedData => {
                 self.damage_metadata(replica, self.logged_page_of(0, WRITTEN), PageDamage::Flip)
             }
+            Harm::LoggedHeader => self.damage_header_of(0, WRITTEN, PageDamage::Flip),
         }
         self.boot_in_order(boot);
         pages.len()
+    }
+
+    /// W5: a small FUA write follows a large overwrite that is not settled, and its logged data is
+    /// damaged on node 0. The block in place still has the overwrite. Node 0 goes on alone, and the
+    /// other replicas return with the block.
+    pub fn damage_a_record_after_an_intent(&mut self) {
+        self.open_with_data();
+        self.write_and_wait(WRITTEN, 32, false);
+        // The second record calls the first one durable.
+        for block in [WRITTEN, FAR] {
+            self.write_and_wait(block, 1, true);
+        }
+        let replica = self.replicas_of(0)[0];
+        let overwritten = self.replicas[replica].disk.data.cached(WRITTEN).clone();
+        self.cut_power_with_the_gateway();
+        let data = &mut self.replicas[replica].disk.data;
+        data.replace_durable(WRITTEN, overwritten);
+        self.damage_metadata(replica, self.logged_page_of(0, WRITTEN), PageDamage::Flip);
+        self.boot(&[0]);
+        self.run_for(2 * 60 * SECOND);
+        self.await_service();
+        self.read_without_errors(FAR, WRITTEN - FAR);
+        self.read_after_the_others_return();
     }
 
     /// S7: the disk of node 0 drops the flushes of a snapshot, and so its watermark. It needs

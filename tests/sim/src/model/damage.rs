@@ -10,7 +10,7 @@
 //! | Every in-sync replica within reach has a disk that damaged the block, or failed to read or write it | It may fail to read, and a stale copy may be marked bad. | `may_be_bad`, `may_lack_block`, `check_marked_bad` |
 //! | A replica lost power during an overwrite of a damaged block, the gateway was lost too, and no in-sync replica within reach can verify the block | The block is no longer checked. | `check_recomputed` |
 //! | The same before layout 7, for any damaged block that no replica at all can verify | The block is no longer checked. | `check_recomputed` |
-//! | A replica with a damaged block lost that block's checksum with its map page | The block is no longer checked. | `check_recomputed` |
+//! | A replica of layout 3 with a damaged block lost that block's checksum with its map page | The block is no longer checked. | `check_recomputed` |
 //! | A disk lost a version in a snapshot area just before its node crashed, and no other in-sync replica can show that its copy is newer | The block is no longer checked. | `review_forgotten` |
 //! | Each replica of a clone's origin is on a node that stays off, or has a disk that damaged the block | The clone's requests for that block may wait. | `may_await_origin` |
 //! | Every copy of an unflushed write was damaged or lost with its cache | The write may be lost. | `lose_damaged_cached_blocks` |
@@ -384,6 +384,7 @@ impl Model {
         }
         let own = version_of(r, at, layer);
         let has_lost_checksum = matches!(own, Version::Bad | Version::Unknown)
+            && !r.disk.format.has_old_contents()
             && r.observed.lost_map_pages.contains(&(at / MAP_BLOCKS));
         let members = self.members_of(replicas, r.volume, r.mirror);
         let defined = self

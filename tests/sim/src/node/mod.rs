@@ -318,7 +318,12 @@ impl Replicas {
     }
 
     /// Records the blocks that depend on metadata pages which the disk has failed to read.
-    fn on_unread_metadata(&mut self, model: &mut Model, replica: usize, pages: Range<u64>) {
+    pub(crate) fn on_unread_metadata(
+        &mut self,
+        model: &mut Model,
+        replica: usize,
+        pages: Range<u64>,
+    ) {
         let r = &mut self.all[replica];
         let presence = r.layout.presence(0) / PAGE;
         let map = r.layout.map(0) / PAGE;

@@ -4,9 +4,11 @@ use sim::{
     Boot, Change, Counters, Feature, Harm, PageDamage, Setup, World, run_scenario, run_seed,
 };
 
-const CHANGES: [Change; 6] = [
+const CHANGES: [Change; 8] = [
     Change::SmallOverwrite,
     Change::LoneOverwrite,
+    Change::StoredRewrite,
+    Change::BuriedRewrite,
     Change::LargeOverwrite,
     Change::LargeFirstWrite,
     Change::Discard,
@@ -125,6 +127,16 @@ fn one_of_two_survivors_may_have_any_page_of_its_last_flush_damaged() {
     for change in CHANGES {
         damage_each_page(&setup_for(change, 1), change, Boot::TwoSurvivors);
     }
+}
+
+#[test]
+fn an_earlier_intent_does_not_make_the_block_of_a_damaged_record_torn() {
+    check(plain(1), (), World::damage_a_record_after_an_intent);
+}
+
+#[test]
+fn a_damaged_checksum_gives_no_damaged_block_a_new_one() {
+    check(plain(1), (), World::damage_a_checksum_and_its_neighbour);
 }
 
 #[test]

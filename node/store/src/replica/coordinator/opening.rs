@@ -128,9 +128,6 @@ impl ReplicaCore {
     fn recover_checksums(&mut self, generation: u64, has_stopped: bool, intents: &[Intent]) {
         self.unflushed
             .open(self.config.era, generation, has_stopped);
-        if !self.unflushed.is_complete() {
-            self.map.expect_torn_pages();
-        }
         if let Some(torn) = &mut self.superblock.torn {
             // The replay retires the intents, so a second crash must find their blocks here (W5).
             if !intents.is_empty() && !mutant::is(Mutant::TornBlockUnlisted) {

@@ -382,9 +382,9 @@ pub fn decode_map(
     (map, bad)
 }
 
-/// Decodes a region whose checksums fail their own checksum, because a write of the page was torn.
-/// Each sector is old or new, so every block that the write did not change keeps its checksum. The
-/// page's first sector must be intact.
+/// Decodes a region whose checksums fail their own checksum, because the page is torn or damaged.
+/// Every block that the write or the damage did not touch keeps its checksum. The page's first sector
+/// must be intact.
 pub(crate) fn salvage_region(page: &[u8], region: usize, map: &mut MapPage) {
     let words: Vec<u64> = page[bits_of(region)]
         .as_chunks::<8>()

@@ -219,7 +219,29 @@ impl PageCodec {
     }
 
     /// Decodes a map page, and tells which of its regions are damaged.
+    ///
+    /// If the first sector is intact, a damaged region keeps its blocks' checksums. A wrong checksum
+    /// makes its block bad. A lost checksum would be recomputed, from data that may be damaged too (W1).
     pub fn decode_map(
+        self,
+        page: &[u8],
+        index: u64,
+    ) -> (Box<MapPage>, [bool; MAP_REGIONS as usize]) {
+        let (mut map, damaged) = self.decode_intact_parts(page, index);
+        let owner = self.format.container_id().map_or(self.replica, ReplicaId);
+        for region in (0..damaged.len()).filter(|region| damaged[*region]) {
+            if layout::is_intact(page, PageKind::Map, index, owner)
+                && !mutant::is(Mutant::DamagedChecksumsDropped)
+                && !mutant::is(Mutant::TornMapIsAllBad)
+            {
+                layout::salvage_region(page, region, &mut map);
+            }
+        }
+        (map, damaged)
+    }
+
+    /// The blocks of a damaged region are unverified.
+    fn decode_intact_parts(
         self,
         page: &[u8],
         index: u64,
@@ -258,26 +280,6 @@ impl PageCodec {
         }
         for (region, stamps) in map.stamps.iter_mut().enumerate() {
             *stamps = RegionStamps::decode(&page[STAMPS + region * RegionStamps::BYTES..]);
-        }
-        (map, damaged)
-    }
-
-    /// Like [`Self::decode_map`], but a damaged region keeps its blocks' checksums if a power cut
-    /// `may_have_torn` it (R10).
-    pub(crate) fn decode_map_after_crash(
-        self,
-        page: &[u8],
-        index: u64,
-        may_have_torn: impl Fn(u64) -> bool,
-    ) -> (Box<MapPage>, [bool; MAP_REGIONS as usize]) {
-        let (mut map, damaged) = self.decode_map(page, index);
-        let owner = self.format.container_id().map_or(self.replica, ReplicaId);
-        for region in (0..damaged.len()).filter(|region| damaged[*region]) {
-            if may_have_torn(index * MAP_REGIONS + region as u64)
-                && layout::is_intact(page, PageKind::Map, index, owner)
-            {
-                layout::salvage_region(page, region, &mut map);
-            }
         }
         (map, damaged)
     }

@@ -350,6 +350,14 @@ impl Header {
     }
 }
 
+/// A logged block whose data does not match its checksum.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TornData {
+    pub(crate) log_page: u64,
+    pub(crate) block: u64,
+    pub(crate) checksum: u32,
+}
+
 /// What a replay must do.
 #[derive(Clone, Debug, Default)]
 pub struct SegmentContents {
@@ -364,6 +372,8 @@ pub struct SegmentContents {
     pub(crate) has_lost_intents: bool,
     /// The stamps of `blocks` and `checksums`.
     pub(crate) stamps: BTreeMap<u64, Stamp>,
+    /// The same with the records behind a gap. The replay undoes any later write of these blocks.
+    pub(crate) replayed: BTreeMap<u64, Stamp>,
     /// The first segment number that no record on the disk can have.
     pub next_segment: u64,
     /// The checksum journal, and the blocks that were corrupted in the log. These blocks are
@@ -372,6 +382,8 @@ pub struct SegmentContents {
     pub checksums: BTreeMap<u64, u32>,
     /// The blocks that need no replay, with their records: finished overwrites, and torn data.
     settled: Vec<(Position, u64)>,
+    /// The torn data of blocks that also have an older record.
+    pub(crate) torn_rewrites: Vec<TornData>,
     pub(crate) tail: u64,
 }
 
@@ -437,10 +449,13 @@ pub fn read(
     };
     let journaled = contents.checksums.keys();
     contents.stamps = journaled.map(|block| (*block, journal.stamp)).collect();
+    contents.replayed = contents.stamps.clone();
     // What looks like the loss of an unsynced write may be damage to a flushed one. The stamps stop
     // there, so that a replica which has that write counts as newer (W13).
     let mut is_behind_gap = false;
     let mut end = Position::start_of(tail);
+    // For each logged block, the number of intents that precede its newest record.
+    let mut superseded = BTreeMap::new();
     for header in &headers {
         let first = header.position.log_page(layout) + 1;
         let entries = &header.logged.entries;
@@ -454,10 +469,19 @@ pub fn read(
         is_behind_gap |= header.position != end && header.previous_end() != end
             || header.position >= durable && data.contains(&None);
         end = header.end();
-        for (entry, data) in entries.iter().zip(data) {
+        for ((log_page, entry), data) in (first..).zip(entries).zip(data) {
             let Entry {
                 block, checksum, ..
             } = *entry;
+            if data.is_some() || header.position < durable {
+                // No earlier overwrite has torn the block, or may take it back (W5).
+                if !mutant::is(Mutant::IntentOutlivesRecord) {
+                    superseded.insert(block, contents.intents.len());
+                }
+                if entry.number > 0 {
+                    contents.replayed.insert(block, header.logged.stamp(entry));
+                }
+            }
             if let Some(data) = data {
                 let logged = LoggedBlock {
                     sum: checksum,
@@ -472,6 +496,15 @@ pub fn read(
                 if header.position < durable {
                     contents.blocks.remove(&block);
                     contents.checksums.insert(block, checksum);
+                } else if contents.blocks.contains_key(&block) {
+                    contents.torn_rewrites.push(TornData {
+                        log_page,
+                        block,
+                        checksum,
+                    });
+                } else if contents.intents.iter().any(|it| it.block == block) {
+                    // If the block map has this checksum, the earlier intent is outdated.
+                    contents.intents.push(Intent { block, checksum });
                 }
             }
             if entry.number > 0 && (!is_behind_gap || mutant::is(Mutant::StampedBehindGap)) {
@@ -488,6 +521,12 @@ pub fn read(
                 .iter()
                 .map(|intent| (header.position, intent.block));
             contents.settled.extend(blocks);
+        }
+    }
+    let intents = std::mem::take(&mut contents.intents).into_iter();
+    for (index, intent) in intents.enumerate() {
+        if superseded.get(&intent.block).is_none_or(|it| index >= *it) {
+            contents.intents.push(intent);
         }
     }
     contents

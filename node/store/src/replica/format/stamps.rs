@@ -93,6 +93,20 @@ impl RegionStamps {
         self.earlier.number = self.earlier.number.max(write.number);
     }
 
+    /// A replay takes `block` back to the write with this stamp, so the region no longer has the later
+    /// writes to it.
+    pub(crate) fn forget_after(&mut self, block: u64, stamp: Stamp) {
+        if stamp.number == 0 || stamp.epoch != self.earlier.epoch {
+            return;
+        }
+        let offset = (block % REGION_BLOCKS) as u8;
+        for write in &mut self.writes {
+            if write.number > stamp.number && (write.first..=write.last).contains(&offset) {
+                *write = Write::default();
+            }
+        }
+    }
+
     /// Adds what another record of the same region knows.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.record_bound(other.earlier);

@@ -144,6 +144,15 @@ impl Log {
         self.segments.as_deref().is_some_and(Segments::is_replaying)
     }
 
+    /// During a replay, the stamps of the writes that it leaves in these blocks.
+    pub(crate) fn replayed_stamps(
+        &self,
+        blocks: Range<u64>,
+    ) -> impl Iterator<Item = (&u64, &Stamp)> {
+        let replayed = self.segments.as_deref().and_then(Segments::replayed);
+        replayed.map(|it| it.range(blocks)).into_iter().flatten()
+    }
+
     /// Whether the replay has applied all that it can, and waits for space (W5).
     pub(crate) fn awaits_space(&self, disk: &Disk) -> bool {
         self.segments

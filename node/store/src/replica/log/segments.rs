@@ -79,8 +79,9 @@ pub(super) struct Segments {
     /// Requests that wait until a segment is retired.
     checkpoint_waiters: Vec<u64>,
     checkpoint_wanted: bool,
-    /// The checkpoint retires the two segments of an earlier process, so neither half is free.
-    is_replaying: bool,
+    /// The checkpoint retires the two segments of an earlier process, so neither half is free. These
+    /// are the stamps of their blocks.
+    replayed: Option<BTreeMap<u64, Stamp>>,
     retry: Retry,
     refused: Vec<u64>,
     ready_flushes: Vec<ReadyFlush>,
@@ -96,7 +97,7 @@ impl Segments {
             checkpoint: None,
             checkpoint_waiters: Vec::new(),
             checkpoint_wanted: false,
-            is_replaying: false,
+            replayed: None,
             retry: Retry::Idle { until_ms: 0 },
             refused: Vec::new(),
             ready_flushes: Vec::new(),
@@ -134,7 +135,7 @@ impl Segments {
         }
         // Opening has synced the log.
         segments.unapplied.set_durable();
-        segments.is_replaying = true;
+        segments.replayed = Some(contents.replayed);
         segments.begin_checkpoint(named);
         segments
     }
@@ -149,7 +150,11 @@ impl Segments {
     }
 
     pub(super) fn is_replaying(&self) -> bool {
-        self.is_replaying
+        self.replayed.is_some()
+    }
+
+    pub(super) fn replayed(&self) -> Option<&BTreeMap<u64, Stamp>> {
+        self.replayed.as_ref()
     }
 
     pub(super) fn awaits_space(&self, disk: &Disk) -> bool {
@@ -220,7 +225,7 @@ impl Segments {
         if self.checkpoint_wanted || must_empty || is_old || self.journal.is_old(parts.now) {
             self.end_segment();
         }
-        if !self.is_replaying {
+        if !self.is_replaying() {
             let pages = half_pages(parts.disk.layout()).min(max_pages);
             let has_room = self.writer.write(pages, &self.unapplied, parts);
             if !has_room && self.end_segment() {
@@ -314,7 +319,7 @@ impl Segments {
             let state = OpState::internal(parts.disk.number(), Owner::Log);
             *stage = Stage::Flushing { id: state.id };
             let needs_map = must_empty
-                || self.is_replaying
+                || self.replayed.is_some()
                 || named.is_empty()
                 || !self.checkpoint_waiters.is_empty();
             if !needs_map && self.journal.takes_segment(parts.now, parts.map) {
@@ -403,7 +408,7 @@ impl Segments {
                 self.journal = ChecksumJournal::default();
             }
             self.checkpoint = None;
-            self.is_replaying = false;
+            self.replayed = None;
             requests.wake(self.checkpoint_waiters.drain(..));
         }
     }

@@ -32,7 +32,7 @@ use proto_base::assert_rule;
 use proto_base::id::{BlockIndex, RegionIndex};
 use proto_base::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use proto_base::mutant::{self, Mutant};
-use proto_frame::frame::BlockStamp;
+use proto_frame::frame::{BlockStamp, Stamp};
 
 pub(crate) use self::entries::Entries;
 use self::page_versions::PageVersions;
@@ -119,8 +119,6 @@ pub(crate) struct MapCache {
     unswept: BitSet,
     /// By page: the header checksum of the last version that this process wrote, or 0.
     written: Vec<u32>,
-    /// The previous process may have lost power while it wrote pages.
-    may_be_torn: bool,
     /// Layout 7 only.
     versions: Option<PageVersions>,
     /// Only a flush pass can evict a page, or rewrite a damaged one. In layout 7, the gateway's
@@ -175,7 +173,6 @@ impl MapCache {
             writing_back: 0,
             unswept: BitSet::new(pages),
             written: vec![0; pages as usize],
-            may_be_torn: false,
             versions: None,
             needs_flush: false,
             scattered_pages: SCATTERED_PAGES,
@@ -223,10 +220,6 @@ impl MapCache {
     pub(crate) fn grow(&mut self, pages: u64) {
         self.unswept.grow(pages);
         self.written.resize(pages as usize, 0);
-    }
-
-    pub(crate) fn expect_torn_pages(&mut self) {
-        self.may_be_torn = true;
     }
 
     /// The page is swept when it is loaded.
@@ -357,6 +350,12 @@ impl MapCache {
                 stamps.record_bound(stamp.stamp);
             }
         }
+    }
+
+    /// Forgets the stamps of later writes to this block, which a replay undoes (W13).
+    pub(crate) fn forget_stamps_after(&mut self, block: u64, stamp: Stamp) {
+        let (page, at) = locate(block);
+        self.modify(page).stamps[at / REGION_BLOCKS as usize].forget_after(block, stamp);
     }
 
     /// A block without a cached page has no stamp.
@@ -586,12 +585,7 @@ impl MapCache {
         } else {
             bytes
         };
-        let may_have_torn = |region| {
-            self.may_be_torn && region < disk.layout().regions && dirty.suspect().get(region)
-        };
-        let (mut map, bad) = disk
-            .codec()
-            .decode_map_after_crash(bytes, page, may_have_torn);
+        let (mut map, bad) = disk.codec().decode_map(bytes, page);
         // Blocks past the end must be unallocated when the replica grows. A lost page leaves them
         // unverified.
         let past_end = (disk.layout().blocks - page * MAP_BLOCKS) as usize..MAP_BLOCKS as usize;

@@ -168,6 +168,12 @@ impl WriteOp {
         cx.pin(first_page, last_page, op);
         cx.keep_marking_ahead(self.blocks(), self.pattern);
         op.touched = true;
+        // The map page is newer than the log if the disk has damaged the last record (W13).
+        if is_applying && !mutant::is(Mutant::UndoneWriteKeepsStamp) {
+            for (block, stamp) in cx.log.replayed_stamps(self.blocks()) {
+                cx.map.forget_stamps_after(*block, *stamp);
+            }
+        }
         cx.list_checksums(block.0, &self.checksums, op);
         if is_applying && !self.placed.is_empty() {
             return self.disk_done(0, None, op, cx);

@@ -3,6 +3,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use proto_base::limits::BLOCK_SIZE;
+use proto_base::mutant::{self, Mutant};
+use proto_frame::frame::block_sum;
 
 use super::storage::{PIECE_PAGES, Storage, read};
 use crate::replica::dirty::DirtyLog;
@@ -215,7 +218,8 @@ impl Loader<'_> {
     }
 
     async fn read_layout_7_log(&mut self) -> Result<StoredLog, DiskError> {
-        let (pages, has_unread_page) = self.read_log_pages().await?;
+        let (mut pages, has_unread_page) = self.read_log_pages().await?;
+        let contents = self.read_segments(&mut pages).await;
         let page = |at: u64| pages[at as usize].clone();
         let versions = PageVersions::load(&self.layout, &self.codec, page);
         // A map page with a version has been durable, so the disk has lost the write of its presence
@@ -226,13 +230,34 @@ impl Loader<'_> {
             }
         }
         let format_id = self.codec.format.id();
-        let contents = segment::read(format_id, &self.layout, |at| Some(page(at)));
         Ok(StoredLog::Layout7(Box::new(Layout7Log {
             recent: Recent::load(format_id, &contents, page),
             contents,
             versions,
             has_unread_page,
         })))
+    }
+
+    /// Data that looks torn may have been durable, and may be in place already. That copy then takes
+    /// the place of the log's page, so that no older record is replayed over it (W13).
+    async fn read_segments(&self, pages: &mut [Bytes]) -> SegmentContents {
+        let parse = |pages: &[Bytes]| {
+            let page = |at: u64| Some(pages[at as usize].clone());
+            segment::read(self.codec.format.id(), &self.layout, page)
+        };
+        let contents = parse(pages);
+        if contents.torn_rewrites.is_empty() || mutant::is(Mutant::ReplayedOverNewer) {
+            return contents;
+        }
+        for torn in contents.torn_rewrites {
+            let in_place = read(FileKind::Data, torn.block * BLOCK_SIZE, 1);
+            if let Ok(bytes) = self.storage.one(in_place).await
+                && block_sum(&bytes) == torn.checksum
+            {
+                pages[torn.log_page as usize] = bytes.into();
+            }
+        }
+        parse(pages)
     }
 
     /// Reads the whole log, with zeroes for its unreadable pages. Also returns whether there are any.

@@ -43,6 +43,8 @@ pub(crate) struct OfflineHome {
     journaled: BTreeMap<u64, u32>,
     /// The stamps of the blocks in the log and in the checksum journal (W13).
     stamps: BTreeMap<u64, Stamp>,
+    /// The same with the records behind a gap.
+    replayed: BTreeMap<u64, Stamp>,
     /// The overwrites that may be unfinished, by block.
     intents: BTreeMap<u64, Expected>,
     /// Only layout 7 has these two.
@@ -73,6 +75,7 @@ impl OfflineHome {
             logged: BTreeMap::new(),
             journaled: BTreeMap::new(),
             stamps: BTreeMap::new(),
+            replayed: BTreeMap::new(),
             intents: BTreeMap::new(),
             versions: None,
             torn: superblock.torn.clone(),
@@ -85,6 +88,7 @@ impl OfflineHome {
                 home.logged = log.contents.blocks;
                 home.journaled = log.contents.checksums;
                 home.stamps = log.contents.stamps;
+                home.replayed = log.contents.replayed;
                 for intent in log.contents.intents {
                     let expected = home.intents.entry(intent.block).or_default();
                     expected.unanswered.push(intent.checksum);
@@ -150,6 +154,9 @@ impl OfflineHome {
         } else {
             return None;
         };
+        for (block, stamp) in self.replayed.range(blocks.clone()) {
+            map.stamps[((block - first) / REGION_BLOCKS) as usize].forget_after(*block, *stamp);
+        }
         // The checksum journal is older than the records (W10).
         for (block, checksum) in journaled {
             map.set((block - first) as usize, *checksum);
@@ -182,13 +189,10 @@ impl OfflineHome {
 
     /// An outdated page counts as lost (W7).
     fn decode_map(&self, bytes: &[u8], index: u64) -> Box<MapPage> {
-        let Some(versions) = &self.versions else {
-            return self.codec.decode_map(bytes, index).0;
-        };
         let version = self.codec.map_version(bytes, index);
-        let is_outdated = version.is_some_and(|version| versions.is_outdated(index, version));
+        let is_outdated = (self.versions.as_ref().zip(version))
+            .is_some_and(|(versions, version)| versions.is_outdated(index, version));
         let bytes = if is_outdated { &[] } else { bytes };
-        let is_dirty = |region| self.is_dirty(region);
-        self.codec.decode_map_after_crash(bytes, index, is_dirty).0
+        self.codec.decode_map(bytes, index).0
     }
 }

@@ -112,13 +112,14 @@ fn journal_records_apply_to_the_intact_regions_of_a_damaged_page() {
     rig.flush(1);
     rig.clean(1, &[(0, 1), (1, 1)]);
     rig.done(write(6, 3, 2));
-    let at = Layout::new(BLOCKS).map(0) as usize + 512 + 1024 + 500;
-    rig.meta.current[at] ^= 1;
+    let checksum_of_300 = Layout::new(BLOCKS).map(0) as usize + 512 + 4 * 300;
+    rig.meta.current[checksum_of_300] ^= 1;
     rig.kill();
     assert_eq!(report(&rig).journal_blocks, 3);
     rig.attach(1, 2);
     assert_eq!(rig.bytes(3, 2).unwrap(), pattern(3, 2, 1));
     assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
+    assert_eq!(rig.bytes(301, 1).unwrap(), pattern(301, 1, 1));
     assert_eq!(
         (rig.regions().0, rig.regions().1),
         (0b11, 0b11),

@@ -8,6 +8,7 @@ use super::super::format::log_layout::TAIL_PAGES;
 use super::super::layout::Layout;
 use super::super::*;
 use super::rig::*;
+use super::write_log::fua;
 
 /// A replica whose regions 0 and 1 are written and dirty, and whose log is empty.
 pub(super) fn ready() -> Rig {
@@ -89,6 +90,34 @@ fn several_small_writes_and_a_flush_take_one_sync() {
     for block in [3, 90, 300, 460] {
         assert_eq!(rig.bytes(block, 2), Ok(pattern(block, 2, 2)));
     }
+}
+
+#[test]
+fn a_damaged_checksum_does_not_let_a_damaged_neighbour_get_a_new_one() {
+    let mut rig = ready();
+    rig.meta.durable[Layout::new(BLOCKS).map(0) as usize + 512 + 4 * 7] ^= 1;
+    rig.data.durable[5 * B] ^= 1;
+    for _ in 0..2 {
+        lose_power(&mut rig);
+        assert!(is_bad(&mut rig, 5) && is_bad(&mut rig, 7));
+        assert_eq!(rig.bytes(6, 1), Ok(pattern(6, 1, 1)));
+    }
+}
+
+#[test]
+fn an_earlier_intent_does_not_make_the_block_of_a_damaged_record_torn() {
+    let mut rig = ready();
+    rig.done(write(0, 32, 2));
+    rig.data.durable = rig.data.current.clone();
+    // The second record calls the first one durable.
+    for block in [5, 100] {
+        rig.done(fua(block, 1, 3));
+    }
+    let header = header_before(&rig, &pattern(5, 1, 3));
+    rig.log.durable[header + B] ^= 1;
+    lose_power(&mut rig);
+    assert!(is_bad(&mut rig, 5));
+    assert_eq!(rig.bytes(6, 1), Ok(pattern(6, 1, 2)));
 }
 
 #[test]

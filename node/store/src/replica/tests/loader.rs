@@ -9,6 +9,7 @@ use super::super::superblock::Superblock;
 use super::super::*;
 use super::layout7::{header_before, lose_power, ready};
 use super::rig::*;
+use super::stamps::{member, store_a_rewrite};
 
 /// Loads the replica as a power cut would leave it. One page of its log may be unreadable.
 fn load(rig: &mut Rig, unreadable: Option<usize>) -> OfflineHome {
@@ -69,4 +70,17 @@ fn an_unreadable_sector_costs_the_offline_reader_one_page_of_the_log() {
             assert!(verified(&rig, &home, block) == pattern(block, 1, 2));
         }
     }
+}
+
+#[test]
+fn the_offline_reader_reports_the_stamp_of_the_record_that_it_reads() {
+    let mut rig = member();
+    let older = store_a_rewrite(&mut rig, 0);
+    let header = header_before(&rig, &pattern(1, 1, 3));
+    rig.log.durable[header + 100] ^= 1;
+    let home = load(&mut rig, None);
+    assert!(verified(&rig, &home, 1) == pattern(1, 1, 2));
+    let stored = || rig.meta.durable[Layout::new(BLOCKS).map(0) as usize..][..B].to_vec();
+    let map = home.map_page(0, stored, |_| None);
+    assert_eq!(home.stamp_of(1, map.as_deref()).stamp, older);
 }

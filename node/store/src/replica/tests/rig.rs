@@ -596,9 +596,9 @@ impl Rig {
             let (new, bad) = self.codec().decode_map(new, page);
             let at = layout.map(page) as usize;
             // What a torn page already allocated is no new allocation.
-            let (old, was_bad) =
-                self.codec()
-                    .decode_map_after_crash(&self.meta.current[at..at + B], page, |_| true);
+            let (old, was_bad) = self
+                .codec()
+                .decode_map(&self.meta.current[at..at + B], page);
             assert!(
                 (0..3).all(|r| !bad[r] || was_bad[r]),
                 "a map write damaged a region"

@@ -1,7 +1,7 @@
 //! The stamps that a replica reports after it has lost power (W13).
 
 use proto_base::id::*;
-use proto_frame::frame::{BlockStamp, Reply, Request, SetView, Stamp, block_sums};
+use proto_frame::frame::{BlockStamp, Code, Reply, Request, SetView, Stamp, block_sums};
 
 use super::super::layout::Layout;
 use super::super::*;
@@ -22,7 +22,7 @@ pub(super) fn store_set(rig: &mut Rig, members: u128) {
     });
 }
 
-fn member() -> Rig {
+pub(super) fn member() -> Rig {
     let mut rig = ready();
     store_set(&mut rig, 2);
     rig
@@ -120,6 +120,77 @@ fn a_damaged_last_record_leaves_the_older_data_with_its_older_stamp() {
         assert_eq!(rig.bytes(1, 1), Ok(pattern(1, 1, 2)));
         assert_eq!(stamp_of(&mut rig, 1), older);
     }
+}
+
+/// Block 1 has two records, and a flush has stored the second one in place and in the block map.
+/// `later_writes` to other blocks share that flush. Returns the stamp of the first record.
+pub(super) fn store_a_rewrite(rig: &mut Rig, later_writes: u64) -> Stamp {
+    let older = numbered(rig, 100, write(1, 1, 2));
+    rig.flush(2);
+    // This write bypasses the log, so the next flush takes a pass.
+    numbered(rig, 150, write(460, 32, 2));
+    numbered(rig, 200, write(1, 1, 3));
+    for block in 2..2 + later_writes {
+        numbered(rig, 200 + block, write(block, 1, 3));
+    }
+    rig.flush(3);
+    older
+}
+
+#[test]
+fn an_older_record_is_not_replayed_over_the_block_of_a_damaged_last_record() {
+    for later_writes in [0, 8] {
+        let mut rig = member();
+        store_a_rewrite(&mut rig, later_writes);
+        let header = header_before(&rig, &pattern(1, 1, 3));
+        rig.log.durable[header + B] ^= 1;
+        lose_power(&mut rig);
+        assert_eq!(rig.bytes(1, 1), Ok(pattern(1, 1, 3)));
+    }
+}
+
+#[test]
+fn a_write_that_a_replay_has_undone_loses_its_stamp_in_the_block_map() {
+    let mut rig = member();
+    let older = store_a_rewrite(&mut rig, 0);
+    let header = header_before(&rig, &pattern(1, 1, 3));
+    rig.log.durable[header + 100] ^= 1;
+    for _ in 0..2 {
+        lose_power(&mut rig);
+        assert_eq!(rig.bytes(1, 1), Ok(pattern(1, 1, 2)));
+        assert_eq!(stamp_of(&mut rig, 1), older);
+    }
+}
+
+#[test]
+fn a_record_behind_a_gap_is_not_replayed_under_a_later_stamp() {
+    let mut rig = member();
+    numbered(&mut rig, 100, write(460, 32, 2));
+    numbered(&mut rig, 110, write(9, 1, 2));
+    numbered(&mut rig, 120, write(1, 1, 2));
+    let lost = numbered(&mut rig, 130, write(1, 1, 3));
+    rig.flush(2);
+    let gap = header_before(&rig, &pattern(9, 1, 2)) + B;
+    let last_header = header_before(&rig, &pattern(1, 1, 3));
+    for at in [gap, last_header] {
+        rig.log.durable[at + 100] ^= 1;
+    }
+    lose_power(&mut rig);
+    assert_eq!(rig.bytes(1, 1), Ok(pattern(1, 1, 2)));
+    assert!(stamp_of(&mut rig, 1) < lost);
+}
+
+#[test]
+fn an_intent_does_not_take_a_block_back_behind_a_stored_last_record() {
+    let mut rig = member();
+    numbered(&mut rig, 100, write(0, 32, 2));
+    numbered(&mut rig, 200, write(5, 1, 3));
+    rig.flush(2);
+    let header = header_before(&rig, &pattern(5, 1, 3));
+    rig.log.durable[header + B] ^= 1;
+    rig.data.durable[5 * B..6 * B].copy_from_slice(&pattern(5, 1, 2));
+    lose_power(&mut rig);
+    assert_eq!(rig.bytes(5, 1), Err(Code::Checksum));
 }
 
 #[test]

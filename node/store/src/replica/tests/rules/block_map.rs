@@ -51,29 +51,30 @@ fn r10_a_bad_map_page_makes_regions_dirty_and_blocks_unverified_until_equalised(
 }
 
 #[test]
-fn r10_a_damaged_checksum_affects_only_its_region() {
+fn r10_a_damaged_checksum_affects_only_its_block() {
     let mut rig = Rig::attached();
     rig.done(write(0, 2, 1));
-    rig.done(write(300, 1, 2));
+    rig.done(write(300, 2, 2));
     rig.flush(1);
     rig.clean(1, &[(0, 1), (1, 1)]);
-    // A block checksum in the second region.
-    let at = Layout::new(BLOCKS).map(0) as usize + 512 + 1024 + 500;
-    rig.meta.current[at] ^= 1;
-    rig.meta.durable[at] ^= 1;
+    let checksum_of_300 = Layout::new(BLOCKS).map(0) as usize + 512 + 4 * 300;
+    rig.meta.current[checksum_of_300] ^= 1;
+    rig.meta.durable[checksum_of_300] ^= 1;
     rig.kill();
     rig.attach(2, 1);
     assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1));
     assert_eq!(rig.regions(), (0b010, 0b010, 0b011), "found with the page");
     assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
+    assert_eq!(rig.bytes(301, 1).unwrap(), pattern(301, 1, 2));
     assert_eq!(rig.bytes(512, 1).unwrap(), Bytes::from(vec![0; B]));
-    // Rewriting the page leaves the damaged region's blocks unverified.
+    // Rewriting the page changes neither.
     rig.done(write(2, 1, 3));
     rig.flush(1);
     rig.power_cut(&mut Rng::with_seed(3));
     rig.attach(3, 1);
     assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1));
     assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
+    assert_eq!(rig.bytes(301, 1).unwrap(), pattern(301, 1, 2));
 }
 
 #[test]
