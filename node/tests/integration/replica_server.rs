@@ -133,7 +133,15 @@ impl Client {
         self.tag
     }
 
+    /// Skips the keepalives, which a node sends whenever it has been slow to reply.
     fn receive(&mut self) -> Result<(u64, Reply), Closed> {
+        match self.receive_frame()? {
+            (0, Reply::Done(Kind::Ping)) => self.receive(),
+            reply => Ok(reply),
+        }
+    }
+
+    fn receive_frame(&mut self) -> Result<(u64, Reply), Closed> {
         let mut head = [0; HEADER_LEN];
         if let Err(e) = self.stream.read_exact(&mut head) {
             assert_ne!(e.kind(), ErrorKind::WouldBlock, "no answer");
@@ -1613,7 +1621,10 @@ async fn a_node_sends_keepalives_during_backpressure() {
             count: 256,
         });
     }
-    assert_eq!(client.receive().unwrap(), (0, Reply::Done(Kind::Ping)));
+    assert_eq!(
+        client.receive_frame().unwrap(),
+        (0, Reply::Done(Kind::Ping))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use bytes::Bytes;
 use proto_base::id::{AttachId, AttachNo, BlockIndex, Epoch, FlushNo, SetVersion};
+use proto_frame::flow::KEEPALIVE_TAG;
 use proto_frame::frame::{
     AttachInfo, Code, HEADER_LEN, Header, Kind, PeerRole, Reply, Request, SetView, block_sums,
     sharing,
@@ -168,6 +169,10 @@ impl Gateway {
         self.stream.read_exact(&mut body).unwrap();
         let mut payload = vec![0; header.payload_len as usize];
         self.stream.read_exact(&mut payload).unwrap();
+        // A node sends these whenever it has been slow to reply.
+        if header.tag == KEEPALIVE_TAG {
+            return self.receive();
+        }
         Some(Reply::decode(&header, &body, payload.into()).unwrap())
     }
 
