@@ -14,12 +14,12 @@ pub enum Excuse {
     /// The only node that held a write looks as if it had lost power just before that write.
     OnlyCopyUndone,
     /// The same, while the gateway kept running. It could notice the loss, but it keeps neither
-    /// the data nor the addresses of flushed writes.
+    /// the data nor the addresses of flushed writes. A gateway may flush before the host asks for it.
     OnlyCopyUndoneUnderGateway,
     /// A node looks like that, and the write's other holders have not been up since the fault.
     LoneSurvivor,
     /// No holder has been up since the fault, and the only reachable voter that knew of the other
-    /// nodes' absence may have lost that record.
+    /// nodes' absence may have lost that record. If that voter is a holder, it may have lost the write too.
     AbsenceForgotten,
     /// A block that was being written at a power cut has no checksum that tells a tear from
     /// damage. The disk looks the same if the cut came just after the write, and neither a gateway
@@ -68,12 +68,16 @@ impl Fault {
 
     /// Returns true if the fault hit something that the disk stored for this durable write.
     fn may_undo(&self, write: &Write) -> bool {
-        let Some(promise) = write.promise else {
-            return false;
-        };
+        write
+            .promise
+            .is_some_and(|promise| self.may_undo_data(write.sent, promise.at))
+    }
+
+    /// Returns true if the fault hit something that the pool stored between these times.
+    fn may_undo_data(&self, from: Instant, to: Instant) -> bool {
         match self {
-            Self::DroppedFlushes(since) => promise.at >= *since,
-            Self::Pages { pool, .. } => self.looks_torn(pool, write.sent, promise.at),
+            Self::DroppedFlushes(since) => to >= *since,
+            Self::Pages { pool, .. } => self.looks_torn(pool, from, to),
         }
     }
 
@@ -158,19 +162,40 @@ impl Ledger {
         excuse
     }
 
+    /// A write that was sent at this time has been acknowledged. If no reachable voter knows of an
+    /// absence, md99 has gone on with the stale node, and a holder that returns later cannot undo that.
+    pub(super) fn forfeit_forgotten(&mut self, sent: Instant) {
+        if self.injury.as_ref().is_none_or(|injury| sent < injury.at) {
+            return;
+        }
+        for index in 0..self.writes.len() {
+            let excuse = self.excuse_loss(&self.writes[index]);
+            if excuse == Some(Excuse::AbsenceForgotten) {
+                self.writes[index].forfeited = excuse;
+            }
+        }
+    }
+
     fn excuse_loss(&self, write: &Write) -> Option<Excuse> {
         if write.forfeited.is_some() {
             return write.forfeited;
         }
         let injury = self.injury.as_ref()?;
-        let Promise { at, up } = write.promise?;
+        let mut promise = write.promise?;
+        // The host's flush has come after the fault, so only the gateway's own flush can have stored it.
+        if promise.at > injury.at {
+            let is_only_copy = |it: &Promise| it.up & self.storage == injury.victim.into();
+            promise = write.acknowledged.filter(is_only_copy)?;
+        }
+        let Promise { at, up } = promise;
         let holders = up & self.storage;
         let others = holders - injury.victim;
         if at > injury.at || !(others & injury.reached).is_empty() {
             return None;
         }
         let unproven = injury.proof.is_none_or(|proof| proof < at);
-        let undone = holders.has(injury.victim) && unproven && injury.fault.may_undo(write);
+        let undone =
+            holders.has(injury.victim) && unproven && injury.fault.may_undo_data(write.sent, at);
         let gateway_ran = self.gateway_lost.is_none_or(|lost| lost < at);
         if undone && others.is_empty() {
             if gateway_ran {
@@ -182,16 +207,15 @@ impl Ledger {
         if gateway_ran {
             return None;
         }
-        if undone {
-            return Some(Excuse::LoneSurvivor);
-        }
-        let departure = self.last_departure?;
         let informed = (up - GATEWAY) & injury.reached;
+        let may_be_lost = |departure| departure < at && injury.fault.may_undo_vote(departure, at);
         let forgotten = informed == injury.victim.into()
-            && !holders.has(injury.victim)
-            && departure < at
-            && injury.fault.may_undo_vote(departure, at);
-        forgotten.then_some(Excuse::AbsenceForgotten)
+            && (undone || !holders.has(injury.victim))
+            && self.last_departure.is_some_and(may_be_lost);
+        if forgotten {
+            return Some(Excuse::AbsenceForgotten);
+        }
+        undone.then_some(Excuse::LoneSurvivor)
     }
 
     fn excuse_garbage(&mut self, number: u64) -> Option<Excuse> {

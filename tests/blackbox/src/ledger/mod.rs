@@ -35,12 +35,13 @@ struct Write {
     blocks: Range<u64>,
     content: Content,
     sent: Instant,
+    acknowledged: Option<Promise>,
     promise: Option<Promise>,
-    /// Set once an excused read has shown that md99 went on without this write.
+    /// Set once an answer to the host has shown that md99 went on without this write.
     forfeited: Option<Excuse>,
 }
 
-/// The moment at which the host learned that a write is durable.
+/// The moment at which the host learned that a write is done, or durable.
 #[derive(Clone, Copy)]
 struct Promise {
     at: Instant,
@@ -95,6 +96,7 @@ impl Ledger {
             blocks: 0..0,
             content: Content::Zeroes,
             sent: Instant::now(),
+            acknowledged: None,
             promise: None,
             forfeited: None,
         };
@@ -168,6 +170,7 @@ impl Ledger {
                 Content::Write(number)
             },
             sent: Instant::now(),
+            acknowledged: None,
             promise: None,
             forfeited: None,
         });
@@ -175,6 +178,9 @@ impl Ledger {
     }
 
     pub fn acknowledged(&mut self, number: usize) {
+        let (at, up) = (Instant::now(), self.up);
+        self.writes[number].acknowledged = Some(Promise { at, up });
+        self.forfeit_forgotten(self.writes[number].sent);
         let content = self.writes[number].content;
         for block in self.writes[number].blocks.clone() {
             self.block(block).seen = Some([content; SECTORS_PER_BLOCK]);

@@ -182,3 +182,48 @@ fn a_flush_repairs_no_copy_that_was_damaged_after_its_write() {
     commit(&mut ledger, 0..1);
     assert!(!ledger.excuse_failure(0));
 }
+
+#[test]
+fn a_write_with_a_stale_node_forfeits_what_a_forgetful_holder_has_lost() {
+    for (forgets_absence, writes) in [(true, true), (true, false), (false, true)] {
+        let mut ledger = healthy();
+        ledger.stopped(Machine(1).into(), true);
+        let stored = commit(&mut ledger, 0..1);
+        if forgets_absence {
+            ledger.stopped(everything(), true);
+            ledger.damaged(VICTIM, Fault::DroppedFlushes(stored));
+        } else {
+            damage(&mut ledger, everything(), true, stored);
+        }
+        ledger.booted(everything() - Machine(2));
+        if writes {
+            commit(&mut ledger, 5..6);
+        }
+        ledger.booted(everything());
+        assert_eq!(
+            accepts(&mut ledger, 0, Content::Write(1)),
+            forgets_absence && writes
+        );
+    }
+}
+
+#[test]
+fn a_cached_write_may_be_lost_under_a_gateway_only_with_the_dropped_flush_of_its_only_copy() {
+    for (is_alone, is_dropped) in [(true, true), (true, false), (false, true)] {
+        let mut ledger = if is_alone { alone() } else { healthy() };
+        let before = Instant::now();
+        let number = ledger.write_sent(0..1, false);
+        ledger.acknowledged(number);
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        let since = if is_dropped { before } else { Instant::now() };
+        ledger.stopped(Machines::first(3), true);
+        ledger.damaged(VICTIM, Fault::DroppedFlushes(since));
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        ledger.booted(VICTIM.into());
+        ledger.durable(number);
+        assert_eq!(
+            accepts(&mut ledger, 0, Content::Write(1)),
+            is_alone && is_dropped
+        );
+    }
+}
