@@ -21,6 +21,8 @@ pub struct Area {
     blocks: Rc<BTreeMap<u64, u64>>,
     /// The blocks whose data a lost or misdirected write has left in the slot of another version.
     misplaced: BTreeSet<u64>,
+    /// The blocks whose last write the disk has dropped since the replica opened, each with its page.
+    pub dropped: BTreeMap<u64, u64>,
 }
 
 impl Default for Area {
@@ -34,6 +36,7 @@ impl Default for Area {
             provided: Vec::new(),
             blocks: Rc::default(),
             misplaced: BTreeSet::new(),
+            dropped: BTreeMap::new(),
         }
     }
 }
@@ -243,8 +246,9 @@ impl Disk {
         let blocks = &self.area.blocks;
         let healed = &mut self.healed;
         let in_area = &mut self.spoiled_in_area;
+        let dropped = &mut self.area.dropped;
         let mut spoiled = Vec::new();
-        let slots = self.area.file.sync(mark, u64::MAX, &mut |_, content| {
+        let slots = self.area.file.sync(mark, u64::MAX, &mut |at, content| {
             let Some(&block) = content
                 .as_ref()
                 .and_then(|page| blocks.get(&fingerprint(page)))
@@ -254,10 +258,12 @@ impl Disk {
             let n = rng.below(1000);
             if n >= lost + misdirected {
                 in_area.remove(&block);
+                dropped.remove(&block);
                 healed.push(block);
                 return SilentFault::None;
             }
             spoiled.push(block);
+            dropped.insert(block, at);
             if n < lost || victims.is_empty() {
                 return SilentFault::Lost;
             }

@@ -305,8 +305,12 @@ impl Model {
             reverted,
             ..
         } = &mut volume.damage;
-        let is_forgotten =
-            |at| r.is_layered() && r.versions(at..at + 1, None, false)[0].is_intact();
+        // The version that it falls back to may be corrupt too.
+        let is_forgotten = |at| {
+            r.is_layered()
+                && (r.versions(at..at + 1, None, false)[0].is_intact()
+                    || r.lacks_dropped_version(at))
+        };
         let corrupt = rot
             .range((replica, 0)..(replica + 1, 0))
             .filter(|copy| !rewritten.contains(copy));

@@ -170,6 +170,18 @@ impl Replica {
         self.data_at(located, block, durable)
     }
 
+    /// Whether the disk has dropped the block's last write to the snapshot area, and the head now has
+    /// another version.
+    pub(super) fn lacks_dropped_version(&self, block: u64) -> bool {
+        let Some(page) = self.disk.area.dropped.get(&block) else {
+            return false;
+        };
+        let located = self.locate(block..block + 1, None, false, false);
+        located.is_some_and(
+            |it| !matches!(it[0], Located::Area { offset, .. } if offset / PAGE == *page),
+        )
+    }
+
     /// The data of a block's own version in one layer, as a read through the cache returns it.
     pub(super) fn cached_version(&self, block: u64, layer: Generation) -> Option<&Bytes> {
         let located = self.locate(block..block + 1, Some(layer), true, false)?[0];

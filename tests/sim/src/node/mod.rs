@@ -785,6 +785,7 @@ impl World {
                     );
                     self.model
                         .replica_opened(&self.env, &self.replicas, replica);
+                    self.replicas[replica].disk.area.dropped.clear();
                     self.wake_agent(node);
                 }
                 Output::OpenFailed(error) => {
