@@ -12,6 +12,8 @@ use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
 const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--with FEATURE]... \
                      [--fixed] [--layout-7] [--partitions] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
+/// A run reports its progress after this many seeds.
+const PROGRESS_SEEDS: u64 = 100;
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
                           cargo run --release -p sim --features mutants -- --mutants";
@@ -331,21 +333,32 @@ fn main() -> ExitCode {
     let mut seconds = 0;
     let mut total = Counters::default();
     let mut coverage = Coverage::default();
-    run_all(&args, seeds, |seed, ran| match ran {
-        Ran::Well(outcome) => {
-            seconds += outcome.seconds;
-            total.add(&outcome.counters);
-            coverage.add(&outcome.occurred);
-            if count == 1 {
-                println!(
-                    "seed {seed}: digest {:016x}, {} s",
-                    outcome.digest, outcome.seconds
-                );
+    let mut finished = 0;
+    run_all(&args, seeds, |seed, ran| {
+        match ran {
+            Ran::Well(outcome) => {
+                seconds += outcome.seconds;
+                total.add(&outcome.counters);
+                coverage.add(&outcome.occurred);
+                if count == 1 {
+                    println!(
+                        "seed {seed}: digest {:016x}, {} s",
+                        outcome.digest, outcome.seconds
+                    );
+                }
+            }
+            Ran::Failed(failure) => {
+                println!("{failure}\n");
+                failed.push(seed);
             }
         }
-        Ran::Failed(failure) => {
-            println!("{failure}\n");
-            failed.push(seed);
+        finished += 1;
+        if finished % PROGRESS_SEEDS == 0 && finished < count {
+            let took = began.elapsed().as_secs();
+            eprintln!(
+                "{finished} of {count} seeds in {took} s; {} failed",
+                failed.len()
+            );
         }
     });
     failed.sort_unstable();

@@ -22,7 +22,10 @@ pub struct Area {
     /// The blocks whose data a lost or misdirected write has left in the slot of another version.
     misplaced: BTreeSet<u64>,
     /// The blocks whose last write the disk has dropped since the replica opened, each with its page.
+    /// A later write of the block to the data extent, such as a fold, ends its entry.
     pub dropped: BTreeMap<u64, u64>,
+    /// The pages that a lost or misdirected write has corrupted, and that were not written since.
+    pub corrupt: BTreeSet<u64>,
 }
 
 impl Default for Area {
@@ -37,6 +40,7 @@ impl Default for Area {
             blocks: Rc::default(),
             misplaced: BTreeSet::new(),
             dropped: BTreeMap::new(),
+            corrupt: BTreeSet::new(),
         }
     }
 }
@@ -247,8 +251,10 @@ impl Disk {
         let healed = &mut self.healed;
         let in_area = &mut self.spoiled_in_area;
         let dropped = &mut self.area.dropped;
+        let corrupt = &mut self.area.corrupt;
         let mut spoiled = Vec::new();
         let slots = self.area.file.sync(mark, u64::MAX, &mut |at, content| {
+            corrupt.remove(&at);
             let Some(&block) = content
                 .as_ref()
                 .and_then(|page| blocks.get(&fingerprint(page)))
@@ -274,6 +280,7 @@ impl Disk {
         self.spoiled_in_area.extend(&spoiled);
         self.spoiled.extend(spoiled);
         for slot in slots {
+            self.area.corrupt.insert(slot);
             self.area
                 .misplaced
                 .extend(self.area.block_of(self.area.file.durable(slot)));

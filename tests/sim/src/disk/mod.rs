@@ -992,7 +992,11 @@ impl Disk {
         let patched = self.data.patched.clone();
         let healed = &mut self.healed;
         let in_area = &mut self.spoiled_in_area;
+        let dropped = &mut self.area.dropped;
         let spoiled = self.data.sync(mark, end, &mut |at, content| {
+            if content.is_some() {
+                dropped.remove(&at);
+            }
             // A punch cannot be dropped or misdirected.
             let n = if betrays && content.is_some() {
                 rng.below(1000)

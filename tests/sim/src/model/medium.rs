@@ -171,15 +171,19 @@ impl Replica {
     }
 
     /// Whether the disk has dropped the block's last write to the snapshot area, and the head now has
-    /// another version.
+    /// an older version: one in the data extent, or one in the area that the disk has corrupted.
     pub(super) fn lacks_dropped_version(&self, block: u64) -> bool {
         let Some(page) = self.disk.area.dropped.get(&block) else {
             return false;
         };
         let located = self.locate(block..block + 1, None, false, false);
-        located.is_some_and(
-            |it| !matches!(it[0], Located::Area { offset, .. } if offset / PAGE == *page),
-        )
+        located.is_some_and(|it| match it[0] {
+            Located::Area { offset, .. } => {
+                offset / PAGE != *page && self.disk.area.corrupt.contains(&(offset / PAGE))
+            }
+            Located::Home => true,
+            Located::Absent | Located::Zero | Located::Bad => false,
+        })
     }
 
     /// The data of a block's own version in one layer, as a read through the cache returns it.
