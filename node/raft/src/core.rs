@@ -4,7 +4,7 @@
 //!
 //! The core returns a list of [`Output`]s, which the driver must carry out in order. A [`Persist`]
 //! carries the messages that depend on it, such as votes and acknowledgements. They are sent
-//! *after* it is durable, and its number is then passed to [`RaftCore::persisted`]. Messages in
+//! *after* it is durable, and [`RaftCore::persisted`] gets its number before any reply. Messages in
 //! [`Output::Send`] depend on nothing that is still being written; a leader may replicate entries
 //! while it writes them. A crash between two outputs therefore breaks no promise.
 //!
@@ -441,7 +441,13 @@ impl RaftCore {
         // As in `tick`, no campaign may start now. The leader's transfer times out.
         let too_early = (self.installing.is_some() || self.must_not_campaign())
             && kind == MessageType::MsgTimeoutNow;
-        if too_early || for_leader && !self.leads() {
+        // A request for votes is sent only once the log is durable, so this vote was not asked
+        // for. raft-rs would panic if it won the election.
+        let log = &self.node.raft.raft_log;
+        let is_unasked = kind == MessageType::MsgRequestVoteResponse
+            && !message.reject
+            && log.persisted < log.last_index();
+        if too_early || is_unasked || for_leader && !self.leads() {
             return Ok(());
         }
         if kind == MessageType::MsgRequestPreVote {
