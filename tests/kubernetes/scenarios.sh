@@ -209,6 +209,8 @@ advice_names_kubectl() {
     local advice
     three_members
     drain n3
+    # The manager replaces the evicted pod in its next round.
+    await member_pods 'any(.status.phase == "Pending")'
     await status_has '.why | any(contains("kubectl"))'
     cluster status >"$dir/status" || true
     ! grep -E 'systemctl|journalctl' "$dir/status" || die 'the advice names systemd'
