@@ -227,7 +227,9 @@ impl Setup {
             &format!("--stripes={STRIPES}"),
             &chunk,
         ])?;
-        let status = self.status().await?;
+        let cluster = Cluster::find(Some(&self.config)).map_err(|failure| anyhow!("{failure}"))?;
+        let status = cluster.status(false).await;
+        let status = status.map_err(|failure| anyhow!("{failure}"))?;
         let replicas = status
             .view
             .volumes
@@ -241,7 +243,6 @@ impl Setup {
             used.len() == status.view.pools.len(),
             "the volume does not use every pool: {used:?}"
         );
-        let cluster = Cluster::find(Some(&self.config)).map_err(|failure| anyhow!("{failure}"))?;
         let admin = cluster.admin();
         self.wait("every replica to have layout 7", async || {
             let samples = admin.sample_replicas(&status).await;
@@ -257,7 +258,7 @@ impl Setup {
         run(program()?, &[&["--config", config], words].concat())
     }
 
-    /// The cluster's state, confirmed by a quorum.
+    /// The cluster's state, confirmed by a quorum. It gives up soon, so it suits only polling.
     pub async fn status(&self) -> Result<ClusterStatus> {
         let cluster = Cluster::with_patience(Some(&self.config), Duration::from_secs(2));
         let cluster = cluster.map_err(|failure| anyhow!("{failure}"))?;
