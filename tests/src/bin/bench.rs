@@ -15,6 +15,9 @@ parts on tmpfs: compare, awkward, slow, yield, scale, threads, dirty";
 /// The `statfs` type of tmpfs.
 const TMPFS: u64 = 0x0102_1994;
 
+/// A run that loses more of its CPU time to the hypervisor is too noisy to record.
+const MAX_STOLEN_PERCENT: u64 = 4;
+
 struct Args {
     options: Options,
     record: Option<PathBuf>,
@@ -148,6 +151,14 @@ fn main() -> ExitCode {
         about.stolen_percent
     );
     if let Some(path) = &args.record {
+        if about.stolen_percent > MAX_STOLEN_PERCENT {
+            eprintln!(
+                "bench: {} is unchanged, because the hypervisor took more than {MAX_STOLEN_PERCENT} % of the CPU time; \
+                 repeat the run when its host is less busy",
+                path.display()
+            );
+            return ExitCode::FAILURE;
+        }
         if let Err(error) = record(path, &results.markdown(&about)) {
             eprintln!("bench: cannot write {}: {error}", path.display());
             return ExitCode::FAILURE;
